@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# Tests that take too long for `make test`. Usage: bash scripts/soak.sh MINUTES [readme] [clients] [seeds] (default: all)
+# Tests that take too long for `make test`. Usage: bash scripts/soak.sh MINUTES [readme] [clients] [migration] [seeds] (default: all)
 #
 # readme  runs the README's commands verbatim in a fresh clone of HEAD, with no time limit.
 # clients runs Cluster and Sentinel clients through 100 failovers, and job queue workers through 20.
+# migration moves five million keys from a live Redis and a live Valkey, and times their import.
 # seeds   repeats rounds of new seeds, fuzzing, crash tests, real-disk tests and failovers. No round starts after MINUTES.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-minutes=${1:?usage: soak.sh MINUTES [readme] [clients] [seeds]}
+minutes=${1:?usage: soak.sh MINUTES [readme] [clients] [migration] [seeds]}
 shift
 
 say() { echo "soak: $*"; }
@@ -64,6 +65,14 @@ soak_clients() (
     for file in cluster_clients.test.mjs bullmq.soak.mjs; do node --test "$target/node-test/$file"; done
 )
 
+soak_migration() (
+    bash scripts/prepare.sh
+    cargo build --release -p corering
+    # shellcheck source=scripts/test-env.sh
+    . scripts/test-env.sh
+    python3 scripts/migration-soak.py "${CARGO_TARGET_DIR:-$PWD/target}/release/corering" 5000000
+)
+
 soak_seeds() {
     local until=$((SECONDS + minutes * 60)) first
     export NEXTEST_PROFILE=soak
@@ -85,11 +94,11 @@ soak_seeds() {
     done
 }
 
-[ $# != 0 ] || set -- readme clients seeds
+[ $# != 0 ] || set -- readme clients migration seeds
 for part in "$@"; do
     case $part in
-        readme | clients | seeds) "soak_$part" ;;
-        *) echo "usage: soak.sh MINUTES [readme] [clients] [seeds]" >&2; exit 2 ;;
+        readme | clients | migration | seeds) "soak_$part" ;;
+        *) echo "usage: soak.sh MINUTES [readme] [clients] [migration] [seeds]" >&2; exit 2 ;;
     esac
 done
 say passed

@@ -31,6 +31,8 @@ fn main() {
         Some(("backup", matches)) => backup::run_backup(matches),
         Some(("restore", matches)) => backup::run_restore(matches),
         Some(("salvage", matches)) => salvage::run(matches),
+        Some(("import", matches)) => cli::transfer::run_import(matches),
+        Some(("export", matches)) => cli::transfer::run_export(matches),
         Some(("cache", matches)) => cache::run(matches),
         Some(("locks", matches)) => locks::run(matches),
         Some(("queues", matches)) => cli::services::run_queues(matches),

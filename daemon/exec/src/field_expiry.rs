@@ -146,6 +146,11 @@ impl KeyspaceServices {
     }
 }
 
+/// Records that hashes with expiring fields were written without a command, so that scans look for them.
+pub fn mark_in_use(client: &Client) -> Result<(), Error> {
+    client.put(METADATA, MARKER_KEY, b"", WriteOptions::default()).wait().map(drop)
+}
+
 /// The handles that a background task needs.
 struct ExpiryWorker {
     services: Arc<KeyspaceServices>,

@@ -28,9 +28,7 @@ impl Socket {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(read_timeout))?;
         match tls {
-            Some(options) => {
-                tls::handshake(options, address, stream).map(Box::new).map(Socket::Tls).map_err(io::Error::other)
-            }
+            Some(options) => Socket::Tcp(stream).with_tls(options, address),
             None => Ok(Socket::Tcp(stream)),
         }
     }
@@ -53,6 +51,12 @@ impl Socket {
         Err(last)
     }
 
+    /// Starts TLS on a TCP connection to `address`.
+    pub fn with_tls(self, options: &TlsOptions<'_>, address: &str) -> io::Result<Socket> {
+        let Socket::Tcp(stream) = self else { return Ok(self) };
+        tls::handshake(options, address, stream).map(Box::new).map(Socket::Tls).map_err(io::Error::other)
+    }
+
     pub(crate) fn try_clone(&self) -> io::Result<Socket> {
         match self {
             Socket::Tcp(stream) => stream.try_clone().map(Socket::Tcp),
@@ -61,7 +65,7 @@ impl Socket {
         }
     }
 
-    pub(crate) fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
+    pub fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
         match self {
             Socket::Tcp(stream) => stream.set_read_timeout(Some(timeout)),
             Socket::Unix(stream) => stream.set_read_timeout(Some(timeout)),
@@ -69,7 +73,7 @@ impl Socket {
         }
     }
 
-    pub(crate) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+    pub fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
             Socket::Tcp(stream) => stream.read(buffer),
             Socket::Unix(stream) => stream.read(buffer),
@@ -77,7 +81,7 @@ impl Socket {
         }
     }
 
-    pub(crate) fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         match self {
             Socket::Tcp(stream) => stream.write_all(bytes),
             Socket::Unix(stream) => stream.write_all(bytes),

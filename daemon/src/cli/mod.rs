@@ -14,6 +14,7 @@ pub mod offline;
 pub mod salvage;
 pub mod services;
 mod shared;
+pub mod transfer;
 mod values;
 
 use std::path::PathBuf;
@@ -37,6 +38,8 @@ pub fn command() -> Command {
         .subcommand(backup::backup_command())
         .subcommand(backup::restore_command())
         .subcommand(salvage::command())
+        .subcommand(transfer::import_command())
+        .subcommand(transfer::export_command())
         .subcommand(cache::command())
         .subcommand(locks::command())
         .subcommand(services::queues_command())
@@ -84,7 +87,7 @@ fn flag(setting: &'static Setting) -> Arg {
     argument
         .visible_aliases(setting.former_name)
         .action(action)
-        .allow_hyphen_values(matches!(setting.name, "requirepass" | "bind" | "slowlog-log-slower-than"))
+        .allow_hyphen_values(matches!(setting.name, "requirepass" | "masterauth" | "bind" | "slowlog-log-slower-than"))
 }
 
 /// The settings given as flags, with their values.

@@ -7,6 +7,7 @@ use super::admin::monitor;
 use super::admin::pubsub::allowed_while_subscribed;
 use super::lock::guard;
 use super::table::CommandEntry;
+use super::transfer::commands::admit_at_replica;
 use super::{cache_rules, permissions};
 use crate::command::spec::{CommandGroup, Flags};
 use crate::connection::session::Session;
@@ -29,6 +30,7 @@ pub fn admit(session: &Session, entry: &CommandEntry, request: Request<'_>, orig
     if entry.command.group != CommandGroup::Lock
         && origin == Origin::Request
         && !session.is_observed()
+        && !session.shared().replica.is_active()
         && session.login().may_do_all()
         && !session.info().is_subscriber()
     {
@@ -50,6 +52,10 @@ pub fn may_forward(session: &Session, entry: &CommandEntry, request: Request<'_>
 
 #[inline(never)]
 fn admit_by_rules(session: &Session, entry: &CommandEntry, request: Request<'_>, origin: Origin) -> CommandResult {
+    // The source has checked its own users' permissions.
+    if session.replayed.is_some() {
+        return if let Origin::Script { read_only } = origin { admit_to_script(entry, read_only) } else { Ok(()) };
+    }
     admit_one(session, entry, request, origin)?;
     if entry.command.group == CommandGroup::Lock
         && let Some((inner, rest)) = guard::inner_command(entry, request)
@@ -72,6 +78,9 @@ fn admit_one(session: &Session, entry: &CommandEntry, request: Request<'_>, orig
     }
     if !session.login().is_unrestricted() {
         permissions::admit(session, entry, request, origin)?;
+    }
+    if session.shared().replica.is_active() {
+        admit_at_replica(session, entry)?;
     }
     let is_subscriber =
         origin == Origin::Request && session.protocol() == Protocol::Resp2 && session.info().is_subscriber();

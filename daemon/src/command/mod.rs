@@ -25,4 +25,5 @@ mod secrets;
 mod services;
 pub mod spec;
 pub mod table;
+pub mod transfer;
 pub mod tx;

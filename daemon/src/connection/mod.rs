@@ -16,6 +16,7 @@ pub mod names;
 pub mod pauses;
 pub mod pubsub;
 pub mod registry;
+pub mod replica;
 mod replies;
 mod run;
 pub mod saves;

@@ -43,6 +43,8 @@ impl ClientFlags {
     pub const LINKED: ClientFlags = ClientFlags(1 << 18);
     /// Another client has redirected its invalidations to this one.
     pub const REDIRECT_TARGET: ClientFlags = ClientFlags(1 << 19);
+    /// The client has announced that its SYNC is only for an RDB file.
+    pub const WANTS_SNAPSHOT: ClientFlags = ClientFlags(1 << 24);
 }
 
 /// The names that a client has set.

@@ -150,7 +150,8 @@ impl Session {
             return;
         }
         let ready = self.executor.output.take_ready();
-        if ready.is_empty() || self.disconnected {
+        if ready.is_empty() || self.disconnected || self.replayed.is_some() {
+            self.replayed.iter_mut().for_each(|replies| replies.feed(&ready));
             self.executor.output.restore(Vec::new());
             return;
         }

@@ -30,7 +30,7 @@ use corering_exec::output::OutputQueue;
 use corering_exec::services::Audience;
 use corering_exec::watched::WatchedKey;
 use corering_lua::Scripts;
-use corering_resp::{Limits, Protocol};
+use corering_resp::{Limits, Protocol, ReplyReader};
 use futures_channel::oneshot;
 
 use super::caching::Caching;
@@ -110,6 +110,8 @@ pub struct Session {
     pub leader_info: String,
     /// Set if the client is connected to another node.
     pub remote: Option<Box<RemoteClient>>,
+    /// Set if the session replays another server's commands. It takes the replies.
+    pub replayed: Option<Box<ReplyReader>>,
 }
 
 impl Session {
@@ -153,6 +155,7 @@ impl Session {
             attempt: Attempt::default(),
             leader_info: String::new(),
             remote: None,
+            replayed: None,
         }
     }
 

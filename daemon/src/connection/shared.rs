@@ -27,6 +27,7 @@ use super::names::CommandNames;
 use super::pauses::Pauses;
 use super::pubsub::PubSub;
 use super::registry::Registry;
+use super::replica::Replica;
 use super::saves::Saves;
 use super::stats::Stats;
 use super::tracking::Tracking;
@@ -100,6 +101,7 @@ pub struct Shared {
     pub tracking: Arc<Tracking>,
     pub pauses: Pauses,
     pub monitors: Monitors,
+    pub replica: Replica,
     pub transactions: OpenTransactions,
     /// The connections that `CALLS` has taken over.
     pub library_clients: corering_connect::server::Clients,
@@ -204,6 +206,7 @@ impl Shared {
             lock_sessions: Arc::default(),
             pauses: Pauses::default(),
             monitors: Monitors::default(),
+            replica: Replica::default(),
             transactions: OpenTransactions::default(),
             library_clients: Default::default(),
             running_batches: (0..server.thread_count).map(|_| CachePadded::default()).collect(),

@@ -9,6 +9,7 @@ pub mod backups;
 mod balance;
 mod cluster_node;
 mod connection;
+pub mod files;
 mod follower_backups;
 mod joining;
 mod metrics;

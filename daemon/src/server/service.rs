@@ -18,6 +18,7 @@ use super::sockets::Sockets;
 use super::threads::ServingThreads;
 use super::{backups, notify};
 use crate::command::functions;
+use crate::command::transfer::follow;
 use crate::connection::shared::Shared;
 use crate::connection::stats::RefusalChange;
 use crate::connection::thread::ServerThread;
@@ -97,7 +98,7 @@ impl Service {
         let lock_sessions = Arc::clone(&shared.lock_sessions);
         client.on_lock_lost(move |lost| lock_sessions.notify_lock_lost(lost));
         metrics.set_server(shared);
-        Ok(())
+        if shared.cluster.is_none() { follow::resume(shared) } else { Ok(()) }
     }
 
     /// Serves until there is a reason to stop.
@@ -142,6 +143,7 @@ impl Service {
     pub fn shutdown(self, stop_reason: Result<StopReason, Failure>) -> Result<(), Failure> {
         let Service { shared, threads, engine, backups } = self;
         let started_at = Instant::now();
+        shared.replica.join(&mut shared.replica.thread.lock());
         shared.stop();
         threads.notify_all();
         shared.levels.report_all_repeats();

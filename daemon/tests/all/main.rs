@@ -57,6 +57,7 @@ mod streams;
 mod tls;
 mod tracking;
 mod transactions;
+mod transfer;
 mod tx;
 mod txn_history;
 mod watch;

@@ -32,8 +32,8 @@ fn a_syntax_error_names_its_position_and_no_password() {
         let (is_ok, message) = check_file("--config", format!("port = 1\n{line}\n").as_bytes());
         assert!(!is_ok && message.contains(", column ") && !message.contains("hunter2"), "{line}: {message}");
     }
-    let (is_ok, message) = check(&["--masterauth", "hunter2"]);
-    assert!(!is_ok && message.contains("--masterauth") && !message.contains("hunter2"), "{message}");
+    let (is_ok, message) = check(&["--tls-key-file-pass", "hunter2"]);
+    assert!(!is_ok && message.contains("--tls-key-file-pass") && !message.contains("hunter2"), "{message}");
     for line in ["user a on hunter2", "user a >my hunter2", "user a (>hunter2)", "user a <hunter2", "user a #hunter2"] {
         let (is_ok, message) = check_file("--aclfile", line.as_bytes());
         assert!(!is_ok && message.contains("operation number") && !message.contains("hunter2"), "{line}: {message}");

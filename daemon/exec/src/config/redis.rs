@@ -115,8 +115,6 @@ pub static REDIS_SETTINGS: &[RedisSetting] = &[
     row("list-max-listpack-size", "-2", ANY_INT),
     row("locale-collate", "", Text),
     row("logfile", "", Fixed),
-    row("masterauth", "", Text),
-    row("masteruser", "", Text),
     row("max-new-connections-per-cycle", "10", Number(1, 1000)),
     row("max-new-tls-connections-per-cycle", "1", Number(1, 1000)),
     row("maxmemory-clients", "0", Parsed(bytes_or_percent)),
@@ -173,8 +171,6 @@ pub static REDIS_SETTINGS: &[RedisSetting] = &[
     row("tls-ca-cert-dir", "", Fixed),
     row("tls-ciphers", "", Fixed),
     row("tls-ciphersuites", "", Fixed),
-    row("tls-client-cert-file", "", Fixed),
-    row("tls-client-key-file", "", Fixed),
     row("tls-client-key-file-pass", "", Fixed),
     row("tls-cluster", "no", Fixed),
     row("tls-dh-params-file", "", Fixed),
@@ -182,7 +178,6 @@ pub static REDIS_SETTINGS: &[RedisSetting] = &[
     row("tls-port", "0", Fixed),
     row("tls-prefer-server-ciphers", "no", Fixed),
     row("tls-protocols", "", Fixed),
-    row("tls-replication", "no", Fixed),
     row("tls-session-cache-size", "20480", INT),
     row("tls-session-cache-timeout", "300", INT),
     row("tls-session-caching", "yes", YesNo),
@@ -316,6 +311,7 @@ pub fn hint(name: &str) -> Option<&'static str> {
             "leave it out: the server runs in the foreground, under systemd or your shell"
         }
         "tls-port" => "leave it out: `tls = \"yes\"` or \"optional\" enables TLS on the normal port",
+        "replicaof" | "slaveof" => "leave it out, and send the command REPLICAOF once: the server remembers it",
         "databases" => "leave it out: there are always 16",
         "include" | "loadmodule" | "rename-command" => "leave it out: it is not supported",
         name => {

@@ -59,6 +59,18 @@ pub struct OutputLimit {
     pub soft_seconds: u64,
 }
 
+/// How `REPLICAOF` connects to a Redis or Valkey server.
+#[derive(Clone, PartialEq, Default, Debug)]
+pub struct SourceSettings {
+    pub user: String,
+    pub password: String,
+    pub uses_tls: bool,
+    pub ca_file: Option<PathBuf>,
+    pub cert_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
+    pub skips_unsupported: bool,
+}
+
 #[derive(Clone, PartialEq, Debug)]
 pub struct Settings {
     pub dir: PathBuf,
@@ -95,6 +107,9 @@ pub struct Settings {
     /// Directory where SAVE and BGSAVE write a backup; `None`: they write a checkpoint.
     pub save_to: Option<PathBuf>,
     pub inbox_len: u32,
+    pub source: SourceSettings,
+    /// An exported RDB file is for Valkey, if no format suits both Redis and Valkey.
+    pub exports_for_valkey: bool,
     pub pin_threads: bool,
     /// Connections may migrate between threads.
     pub move_connections: bool,
@@ -194,6 +209,8 @@ impl Default for Settings {
             keep_log: None,
             save_to: None,
             inbox_len: engine.inbox_len,
+            source: SourceSettings::default(),
+            exports_for_valkey: false,
             pin_threads: engine.pin_threads,
             move_connections: true,
             log_level: LogLevel::Info,

@@ -272,7 +272,7 @@ fn persistence(session: &Session) -> String {
     let durability = session.settings().durability;
     let engine = session.engine_stats();
     fields! {
-        "loading": 0,
+        "loading": u8::from(session.shared().replica.is_incomplete()),
         "async_loading": 0,
         "rdb_changes_since_last_save": engine.sum(|shard| shard.counters.writes).saturating_sub(saves.writes),
         "rdb_bgsave_in_progress": u8::from(saves.running == Some(SaveKind::Checkpoint)),

@@ -1,11 +1,13 @@
 //! Redis replication and Redis Cluster commands. A few are supported. The rest return an error that
 //! gives the reason or an alternative.
 
+use corering_acl::{KeyPermission, KeyRequirement};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::Request;
 
 use super::{cluster, slots};
 use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
+use crate::command::transfer::commands::{psync, replconf, replicaof, sync};
 use crate::connection::session::Session;
 
 const STALE: Flags = Flags::STALE;
@@ -32,31 +34,31 @@ const fn disabled_row(name: &'static str, arity: i32, since: &'static str, flags
 }
 
 const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
-const NO_REPLICATION: &str = "This server does not support Redis replication.";
+const NO_REPLICATION: &str = "This server does not support Redis replication to other servers.";
 
 pub const COMMANDS: &[Command] = &[
-    server_row("replicaof", 3, "5.0.0", REPLICATION.or(Flags::STALE), Handler::Immediate(replicaof))
+    server_row("replicaof", 3, "5.0.0", REPLICATION.or(Flags::STALE), Handler::Async(replicaof))
         .usage("<host> <port> | NO ONE")
-        .differs(NO_REPLICATION)
-        .summary("Accepts `NO ONE`, and returns an error for any other target."),
-    server_row("slaveof", 3, "1.0.0", REPLICATION.or(Flags::STALE), Handler::Immediate(replicaof))
+        .differs("It is meant for [moving in](migration.md), and lasts across restarts. A cluster node refuses it.")
+        .summary("Replaces all keys with those of a Redis or Valkey server and follows its writes, until `NO ONE`."),
+    server_row("slaveof", 3, "1.0.0", REPLICATION.or(Flags::STALE), Handler::Async(replicaof))
         .usage("<host> <port> | NO ONE")
-        .differs(NO_REPLICATION)
-        .summary("Accepts `NO ONE`, and returns an error for any other target."),
+        .summary("Same as REPLICAOF."),
     server_row("failover", -1, "6.2.0", Flags::ADMIN.or(Flags::NOSCRIPT).or(Flags::STALE), Handler::Immediate(failover))
         .usage("[TO <host> <port> [FORCE]] [ABORT] [TIMEOUT <milliseconds>]")
         .differs(NO_REPLICATION)
         .summary("Returns an error: there are no Redis replicas."),
-    server_row("sync", 1, "1.0.0", REPLICATION.or(Flags::NO_MULTI), Handler::Immediate(no_replicas))
-        .differs(NO_REPLICATION)
-        .summary("Returns an error: a redis-server cannot be a replica of this server."),
-    server_row("psync", -3, "2.8.0", REPLICATION.or(Flags::NO_MULTI), Handler::Immediate(no_replicas))
+    server_row("sync", 1, "1.0.0", REPLICATION.or(Flags::NO_MULTI), Handler::Async(sync))
+        .extra_keys(|_| vec![KeyRequirement::prefix(0, b"", KeyPermission::READ)])
+        .differs("It needs `REPLCONF rdb-only 1`, and permission to read all keys. No writes follow the file.")
+        .summary("Sends all keys and functions as an RDB file, for `redis-cli --rdb`."),
+    server_row("psync", -3, "2.8.0", REPLICATION.or(Flags::NO_MULTI), Handler::Immediate(psync))
         .usage("<replicationid> <offset>")
         .differs(NO_REPLICATION)
         .summary("Returns an error: a redis-server cannot be a replica of this server."),
-    server_row("replconf", -1, "3.0.0", RESET.or(Flags::LOADING).or(Flags::ALLOW_BUSY), Handler::Immediate(no_replicas))
+    server_row("replconf", -1, "3.0.0", RESET.or(Flags::LOADING).or(Flags::ALLOW_BUSY), Handler::Immediate(replconf))
         .differs(NO_REPLICATION)
-        .summary("Returns an error: a redis-server cannot be a replica of this server."),
+        .summary("Accepts the options that `redis-cli --rdb` sends."),
     connection_row("asking", Flags::NONE).summary("Has no effect on a cluster node, which accepts all keys."),
     server_row("cluster", -2, "3.0.0", Flags::NONE, Handler::Container)
         .complexity("Depends on subcommand.")
@@ -113,22 +115,8 @@ fn unsupported(session: &mut Session, _: Request<'_>) -> CommandResult {
     Err(CommandError::fixed("ERR Redis Cluster administration is not supported; use `corering cluster`"))
 }
 
-const USE_CLUSTER_LEAD: CommandError =
+pub const USE_CLUSTER_LEAD: CommandError =
     CommandError::fixed("ERR a cluster elects its leader; move it with `corering cluster lead`");
-
-fn replicaof(session: &mut Session, request: Request<'_>) -> CommandResult {
-    if request.arg(1).eq_ignore_ascii_case(b"no") && request.arg(2).eq_ignore_ascii_case(b"one") {
-        if session.remote.is_some() {
-            return Err(USE_CLUSTER_LEAD);
-        }
-        session.reply().ok();
-        return Ok(());
-    }
-    Err(CommandError::fixed(
-        "ERR this server does not support Redis replication; run MIGRATE on the other server, or copy its keys with DUMP \
-         and RESTORE",
-    ))
-}
 
 fn failover(session: &mut Session, request: Request<'_>) -> CommandResult {
     if request.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"abort")) {
@@ -138,10 +126,4 @@ fn failover(session: &mut Session, request: Request<'_>) -> CommandResult {
         return Err(USE_CLUSTER_LEAD);
     }
     Err(CommandError::fixed("ERR FAILOVER requires connected replicas."))
-}
-
-fn no_replicas(_: &mut Session, _: Request<'_>) -> CommandResult {
-    Err(CommandError::fixed(
-        "ERR this server does not support Redis replication; copy its keys with MIGRATE or DUMP, and follow changes with KEY.WATCH",
-    ))
 }

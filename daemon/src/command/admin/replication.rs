@@ -17,6 +17,7 @@ use corering_types::args::integer;
 use futures_lite::future;
 
 use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
+use crate::connection::replica::{LinkState, LinkStatus};
 use crate::connection::session::Session;
 
 /// The interval at which a wait checks the replicas doubles from the first to the second.
@@ -152,15 +153,24 @@ struct Peer {
 }
 
 enum Role {
-    Master { offset: u64, replicas: Vec<Peer> },
-    Replica { offset: u64, master: Option<Peer> },
+    Master {
+        offset: u64,
+        replicas: Vec<Peer>,
+    },
+    Replica {
+        offset: u64,
+        master: Option<Peer>,
+    },
+    /// The server follows Redis or Valkey.
+    MovingIn(LinkStatus),
 }
 
 impl Role {
     fn of(session: &Session) -> Role {
         let Some(ClusterReport { own_id, last_index: offset, nodes, .. }) = session.cluster().map(|it| it.report())
         else {
-            return Role::Master { offset: 0, replicas: Vec::new() };
+            let link = session.shared().replica.status.lock().clone();
+            return link.map_or(Role::Master { offset: 0, replicas: Vec::new() }, Role::MovingIn);
         };
         let peer = |node: &NodeReport| {
             let (host, port) = node.address.rsplit_once(':').unwrap_or_default();
@@ -180,7 +190,7 @@ impl Role {
 fn role(session: &mut Session, _: Request<'_>) -> CommandResult {
     let role = Role::of(session);
     let mut reply = session.reply();
-    match role {
+    let (Peer { host, port, offset }, state) = match role {
         Role::Master { offset, replicas } => {
             reply.array(3);
             reply.bulk(b"master");
@@ -190,19 +200,32 @@ fn role(session: &mut Session, _: Request<'_>) -> CommandResult {
                 reply.array(3);
                 [host, port.to_string(), offset.to_string()].iter().for_each(|field| reply.bulk(field.as_bytes()));
             }
+            return Ok(());
         }
         Role::Replica { offset, master } => {
             let state = if master.is_some() { "connected" } else { "connect" };
-            let Peer { host, port, .. } = master.unwrap_or_default();
-            reply.array(5);
-            reply.bulk(b"slave");
-            reply.bulk(host.as_bytes());
-            reply.integer(port.into());
-            reply.bulk(state.as_bytes());
-            reply.integer(offset as i64);
+            (Peer { offset, ..master.unwrap_or_default() }, state)
         }
-    }
+        Role::MovingIn(LinkStatus { host, port, offset, state, .. }) => {
+            (Peer { host, port, offset }, state_name(state))
+        }
+    };
+    reply.array(5);
+    reply.bulk(b"slave");
+    reply.bulk(host.as_bytes());
+    reply.integer(port.into());
+    reply.bulk(state.as_bytes());
+    reply.integer(offset as i64);
     Ok(())
+}
+
+fn state_name(state: LinkState) -> &'static str {
+    match state {
+        LinkState::Connecting => "connect",
+        LinkState::Loading => "sync",
+        LinkState::Connected => "connected",
+        LinkState::Failed => "none",
+    }
 }
 
 /// The section `replication` of `INFO`.
@@ -227,6 +250,20 @@ pub fn info_section(session: &Session) -> String {
             field("slave_repl_offset", &offset);
             field("slave_read_only", &0);
             (offset, Vec::new())
+        }
+        Role::MovingIn(link) => {
+            field("role", &"slave");
+            field("master_host", &link.host);
+            field("master_port", &link.port);
+            field("master_link_status", &if link.state == LinkState::Connected { "up" } else { "down" });
+            field("master_link_stopped", &u8::from(link.state == LinkState::Failed));
+            field("master_link_error", &link.last_error.replace(char::is_control, " "));
+            field("master_sync_in_progress", &u8::from(link.state == LinkState::Loading));
+            field("master_sync_read_bytes", &link.snapshot_bytes);
+            field("slave_repl_offset", &link.offset);
+            field("slave_read_only", &1);
+            field("slave_skipped", &link.skipped);
+            (link.offset, Vec::new())
         }
     };
     field("connected_slaves", &replicas.len());

@@ -62,7 +62,19 @@ fn from_rdb_id(Id { ms, sequence: number }: Id) -> StreamId {
     StreamId { ms, seq: number }
 }
 
+pub(super) fn read_entry(id: &[u8], value: &[u8]) -> Entry {
+    Entry {
+        id: to_rdb_id(StreamId::from_bytes(id)),
+        fields: streams::decode_fields(value).map(<[u8]>::to_vec).collect(),
+    }
+}
+
 fn read_stream(entries: &Tree<'_>, metadata: &Tree<'_>) -> Result<Stream, CommandError> {
+    Ok(Stream { entries: map_entries(entries, read_entry)?, ..read_stream_metadata(entries, metadata)? })
+}
+
+/// Returns the stream without its entries.
+pub(super) fn read_stream_metadata(entries: &Tree<'_>, metadata: &Tree<'_>) -> Result<Stream, CommandError> {
     let (state, counts) = (StreamState::load(metadata)?, EntryCounts::load(entries, metadata)?);
     let mut all_groups = Vec::new();
     for (name, progress) in groups(metadata)? {
@@ -93,10 +105,7 @@ fn read_stream(entries: &Tree<'_>, metadata: &Tree<'_>) -> Result<Stream, Comman
         });
     }
     Ok(Stream {
-        entries: map_entries(entries, |id, value| Entry {
-            id: to_rdb_id(StreamId::from_bytes(id)),
-            fields: streams::decode_fields(value).map(<[u8]>::to_vec).collect(),
-        })?,
+        entries: Vec::new(),
         last_id: to_rdb_id(state.last_id),
         max_deleted_id: to_rdb_id(state.max_deleted_id),
         entries_added: state.entries_added,
@@ -148,7 +157,7 @@ fn write_entries(edit: &mut Edit<'_>, value: &Value) -> corering_engine::Result<
     }
 }
 
-fn write_stream(edit: &mut Edit<'_>, stream: &Stream) -> corering_engine::Result<()> {
+pub(super) fn write_stream(edit: &mut Edit<'_>, stream: &Stream) -> corering_engine::Result<()> {
     for Entry { id, fields } in &stream.entries {
         edit.put(ENTRIES, &from_rdb_id(*id).to_bytes(), &encode_fields(fields.iter().map(Vec::as_slice)))?;
     }

@@ -1,0 +1,257 @@
+//! Replaces the server's keys and functions with a snapshot, and applies the commands that follow it.
+//!
+//! Guards: a durable marker exists for as long as the keys are only a part of the snapshot. The
+//! clock is held at the snapshot's time, so no key expires before a later command can use it.
+//! Crash leaves: the old keys, the marker, or all new keys.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use corering_engine::format::page::PAGE_KEY_TAIL;
+use corering_engine::{Client, Durability, Error, Expiry, KEY_LEN_MAX, Keyspace, WriteOptions};
+use corering_exec::config::DATABASES;
+use corering_exec::exit::{self, Failure};
+use corering_rdb::aof::Commands;
+use corering_rdb::file_reader::{FileReader, Part, Record, quoted};
+use corering_rdb::{Input, ReadError, ValueType};
+use corering_resp::{Request, parse_u64};
+use corering_types::key::rdb_import::KeyImporter;
+
+use super::replay::{FailedCommand, Replayer};
+use crate::connection::shared::Shared;
+
+/// The keyspace of the server's own metadata. Clients cannot access it.
+pub(super) const METADATA: Keyspace = Keyspace(0xfe00);
+const INCOMPLETE_KEY: &[u8] = b"transfer incomplete";
+pub(super) const SYNCED: WriteOptions =
+    WriteOptions { durability: Some(Durability::Sync), expiry: Expiry::NEVER, session: None };
+/// Further kinds of unsupported data are counted together.
+const KINDS_MAX: usize = 50;
+/// How far the held clock stays behind the source's, which may have been set back a little.
+pub(super) const CLOCK_MARGIN_MS: u64 = 1000;
+
+pub enum LoadError {
+    Read(ReadError),
+    /// The input has data that this server lacks; [`Loader::unsupported`] lists it.
+    Unsupported,
+    Failed(Failure),
+}
+
+impl From<ReadError> for LoadError {
+    fn from(error: ReadError) -> LoadError {
+        LoadError::Read(error)
+    }
+}
+
+impl From<Error> for LoadError {
+    fn from(error: Error) -> LoadError {
+        LoadError::Failed(error.into())
+    }
+}
+
+/// Whether the database holds the remains of an interrupted import or full synchronization.
+pub fn is_incomplete(client: &Client) -> Result<bool, Error> {
+    client.get_with(METADATA, INCOMPLETE_KEY, |found| found.is_some())
+}
+
+pub struct Loader {
+    shared: Arc<Shared>,
+    client: Client,
+    replayer: Replayer,
+    pub skips_unsupported: bool,
+    /// For each kind of unsupported data, its count and where it first occurred.
+    unsupported: BTreeMap<String, (u64, String)>,
+    /// The database that the source has selected, which this server may lack.
+    database: u64,
+    /// The old keys are deleted, and further input adds to the new ones.
+    pub has_begun: bool,
+    pub keys: u64,
+    pub libraries: u64,
+}
+
+impl Loader {
+    pub fn new(shared: &Arc<Shared>) -> Result<Loader, Error> {
+        Ok(Loader {
+            shared: Arc::clone(shared),
+            client: shared.engine.client(),
+            replayer: Replayer::start(shared)?,
+            skips_unsupported: false,
+            unsupported: BTreeMap::new(),
+            database: 0,
+            has_begun: false,
+            keys: 0,
+            libraries: 0,
+        })
+    }
+
+    /// Deletes all keys and functions, unless the load has begun. `created_s` is when the snapshot
+    /// was taken.
+    pub fn begin(&mut self, created_s: Option<u64>) -> Result<(), LoadError> {
+        if self.has_begun {
+            return Ok(());
+        }
+        self.client.put(METADATA, INCOMPLETE_KEY, b"", SYNCED).wait()?;
+        self.shared.replica.is_incomplete.store(true, Ordering::Release);
+        (self.has_begun, self.keys, self.libraries, self.unsupported) = (true, 0, 0, BTreeMap::new());
+        // The hold comes first, so that the keys which it revives are deleted too.
+        self.client
+            .hold_clock(Some(created_s.unwrap_or(0).saturating_mul(1000).saturating_sub(CLOCK_MARGIN_MS).max(1)));
+        self.delete_all()
+    }
+
+    fn delete_all(&mut self) -> Result<(), LoadError> {
+        self.run(0, &[b"FLUSHALL"])?;
+        self.run(0, &[b"FUNCTION", b"FLUSH"])
+    }
+
+    /// Makes the keys durable and removes the marker.
+    pub fn complete(&mut self) -> Result<(), LoadError> {
+        self.client.sync().wait()?;
+        self.client.delete(METADATA, INCOMPLETE_KEY, SYNCED).wait()?;
+        self.shared.replica.is_incomplete.store(false, Ordering::Release);
+        self.shared.services.field_expiry.request_rescan();
+        Ok(())
+    }
+
+    /// Deletes an incomplete copy.
+    pub fn discard(&mut self) -> Result<(), LoadError> {
+        self.delete_all()?;
+        self.complete()
+    }
+
+    /// Loads an RDB file. After unsupported data it only reads on, to name all of it.
+    pub fn load_snapshot(&mut self, input: &mut Input<impl Read>) -> Result<(), LoadError> {
+        let (mut file, mut importer) = (FileReader::open(input)?, KeyImporter::new(self.client.clone()));
+        let mut record = file.next_record()?;
+        self.begin(file.created_s)?;
+        let held_ms = self.client.clock().wall_ms();
+        loop {
+            let (offset, part) = (file.input.offset(), &mut file.part);
+            match record {
+                Record::End => break,
+                Record::Unsupported { what, key: Some(key) } => self.note(what, format!("key {}", quoted(&key))),
+                Record::Unsupported { what, key: None } => self.note(what, format!("byte {offset}")),
+                Record::Library(source) => {
+                    self.libraries += 1;
+                    self.run(offset, &[b"FUNCTION", b"LOAD", b"REPLACE", &source])?;
+                }
+                Record::Part if part.expires_at_ms.is_some_and(|at_ms| at_ms <= held_ms) => {}
+                Record::Part => match exceeded_limit(part) {
+                    Some(what) if part.is_first => self.note(what, format!("key {}", quoted(&part.key))),
+                    None if self.check_supported().is_ok() => {
+                        self.keys += u64::from(part.is_first);
+                        importer.add(Keyspace(part.database as u16), part).map_err(|error| {
+                            let is_damage = matches!(error, Error::InvalidArgument { .. });
+                            let status = if is_damage { exit::DAMAGED } else { exit::status_of(&error) };
+                            let message = format!("at byte {offset}: the key {}: {error}", quoted(&part.key));
+                            LoadError::Failed(Failure::new(status, message))
+                        })?;
+                    }
+                    Some(_) | None => {}
+                },
+            }
+            record = file.next_record()?;
+        }
+        importer.finish()?;
+        self.select(file.stream_database)
+    }
+
+    pub fn select(&mut self, database: u64) -> Result<(), LoadError> {
+        let mut commands = Commands::default();
+        commands.push(0, &[b"SELECT", database.to_string().as_bytes()]);
+        self.apply(commands)
+    }
+
+    pub fn apply(&mut self, commands: Commands) -> Result<(), LoadError> {
+        let commands = self.without_missing_databases(commands);
+        self.replay(commands)?;
+        self.check_supported()
+    }
+
+    fn without_missing_databases(&mut self, commands: Commands) -> Commands {
+        let is = |request: Request<'_>, name: &str| request.arg(0).eq_ignore_ascii_case(name.as_bytes());
+        let selected = |request: Request<'_>| request.get(1).filter(|_| is(request, "select")).and_then(parse_u64);
+        let exists = |database: u64| database < DATABASES.into();
+        let selections = || commands.iter().filter_map(|(_, request)| selected(request));
+        if exists(self.database) && selections().all(exists) {
+            self.database = selections().next_back().unwrap_or(self.database);
+            return commands;
+        }
+        let global = ["multi", "exec", "ping", "replconf", "publish", "spublish", "function", "flushall", "swapdb"];
+        let mut kept = Commands::default();
+        for (offset, request) in commands.iter() {
+            self.database = selected(request).unwrap_or(self.database);
+            if exists(self.database) || global.iter().any(|name| is(request, name)) {
+                kept.push(offset, &request.iter().collect::<Vec<_>>());
+            } else if !is(request, "select") {
+                self.note(format!("database {}", self.database), format!("byte {offset}"));
+            }
+        }
+        kept
+    }
+
+    fn run(&mut self, offset: u64, args: &[&[u8]]) -> Result<(), LoadError> {
+        let mut commands = Commands::default();
+        commands.push(offset, args);
+        self.replay(commands)
+    }
+
+    fn replay(&mut self, commands: Commands) -> Result<(), LoadError> {
+        for FailedCommand { offset, name, error } in self.replayer.run(commands)? {
+            let what = match error {
+                None => format!("command {name}"),
+                Some(error) if error.starts_with("ERR Bad data format: RDB type") => "RESTORE of another type".into(),
+                Some(error) if error == "ERR no such key" && self.skipped() > 0 => format!("{name} of a skipped key"),
+                Some(error) => {
+                    return Err(LoadError::Failed(Failure::usage(format!("at byte {offset}: {name} failed: {error}"))));
+                }
+            };
+            self.note(what, format!("byte {offset}"));
+        }
+        Ok(())
+    }
+
+    fn note(&mut self, what: String, place: String) {
+        let has_space = self.unsupported.len() < KINDS_MAX || self.unsupported.contains_key(&what);
+        let entry = self.unsupported.entry(if has_space { what } else { "other".into() }).or_insert_with_key(|what| {
+            tracing::warn!("the source has unsupported data: {what}, at {place}");
+            (0, place)
+        });
+        entry.0 += 1;
+    }
+
+    fn check_supported(&self) -> Result<(), LoadError> {
+        if self.skips_unsupported || self.unsupported.is_empty() { Ok(()) } else { Err(LoadError::Unsupported) }
+    }
+
+    pub fn skipped(&self) -> u64 {
+        self.unsupported.values().map(|(count, _)| count).sum()
+    }
+
+    /// Describes each kind of unsupported data.
+    pub fn unsupported(&self) -> Vec<String> {
+        self.unsupported.iter().map(|(what, (count, place))| format!("{what} ({count}, first at {place})")).collect()
+    }
+
+    /// `option` is how the user allows skipping.
+    pub fn failure(&self, error: LoadError, option: &str) -> Failure {
+        match error {
+            LoadError::Read(error @ ReadError::Io { .. }) => Failure::new(exit::DISK, error.to_string()),
+            LoadError::Read(error) => Failure::new(exit::DAMAGED, error.to_string()),
+            LoadError::Unsupported => {
+                Failure::usage(format!("unsupported data: {}; {option} leaves it out", self.unsupported().join(", ")))
+            }
+            LoadError::Failed(failure) => failure,
+        }
+    }
+}
+
+fn exceeded_limit(part: &Part) -> Option<String> {
+    let len_max = KEY_LEN_MAX - if part.value_type == ValueType::String { 0 } else { PAGE_KEY_TAIL };
+    if part.database >= DATABASES.into() {
+        return Some(format!("database {}", part.database));
+    }
+    (part.key.len() > len_max).then(|| format!("key of more than {len_max} bytes"))
+}

@@ -1,0 +1,7 @@
+//! Moves data in from Redis and Valkey, and out again (docs/internals/migration.md).
+
+pub mod commands;
+pub mod follow;
+mod link;
+pub mod loader;
+mod replay;

@@ -1,0 +1,179 @@
+//! Imports Redis's files into a closed database, and exports one as an RDB file.
+//!
+//! Guards: a failed import leaves no key, and no database if there was none.
+
+use std::io::{Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use corering_cluster::control::ControlSender;
+use corering_cluster::join;
+use corering_engine::layout::SUPERBLOCK_FILE;
+use corering_engine::{Client, Engine, Error, Keyspace, Options, ScanRange, destroy};
+use corering_exec::config::{DATABASES, Settings};
+use corering_exec::errors::CommandError;
+use corering_exec::exit::{self, Failure};
+use corering_exec::{field_expiry, flush};
+use corering_lua::functions::Functions;
+use corering_rdb::aof::Commands;
+use corering_rdb::file_reader::is_rdb;
+use corering_rdb::{Input, ReadError};
+use corering_types::key::rdb_export;
+
+use super::process_state::ProcessState;
+use crate::command::functions::load_stored_libraries;
+use crate::command::transfer::follow::stored_source;
+use crate::command::transfer::loader::{LoadError, Loader, is_incomplete};
+use crate::connection::shared::Shared;
+use crate::directories;
+use crate::logging::LevelHandle;
+
+pub struct Import {
+    /// The name and content of each file.
+    pub files: Vec<(String, Box<dyn Read>)>,
+    /// The files come from different servers, so the commands of one must not affect the others.
+    pub is_merge: bool,
+    pub skips_unsupported: bool,
+}
+
+pub struct ImportReport {
+    pub keys: u64,
+    pub libraries: u64,
+    pub commands: u64,
+    pub skipped: Vec<String>,
+}
+
+pub fn import(settings: &Settings, import: Import) -> Result<ImportReport, Failure> {
+    let dir = &settings.dir;
+    directories::refuse_inside_backup(dir)?;
+    refuse_other_directories(settings, "import into a standalone database, then run `corering cluster start`")?;
+    let (had_directory, had_database) = (dir.exists(), dir.join(SUPERBLOCK_FILE).exists());
+    // Nothing is served, so the users, addresses and certificates of the settings are not needed.
+    let Settings { memory, proto_max_bulk_len, client_query_buffer_limit, .. } = *settings;
+    let limits = Settings { memory, proto_max_bulk_len, client_query_buffer_limit, ..Settings::default() };
+    let (control, events) = ControlSender::new();
+    let mut process = ProcessState::new(limits, LevelHandle::none(), String::new(), control, events)?;
+    let engine = Engine::open(dir, settings.engine_options())?;
+    let shared = process.new_server(engine.clone(), engine.shard_count(), None);
+    let imported = check_empty(&shared).and_then(|()| load_files(&shared, import));
+    let closed = engine.checkpoint().and(engine.close());
+    if imported.is_err() && !had_database && destroy::destroy(dir).is_ok() && !had_directory {
+        let _ = std::fs::remove_dir(dir);
+    }
+    let report = imported?;
+    Ok(closed.map(|()| report)?)
+}
+
+fn refuse_other_directories(settings: &Settings, advice: &str) -> Result<(), Failure> {
+    directories::refuse_backup(&settings.dir)?;
+    if join::is_node(&settings.dir)? {
+        return Err(Failure::usage(format!("{} belongs to a cluster node; {advice}", settings.dir.display())));
+    }
+    Ok(())
+}
+
+fn check_empty(shared: &Shared) -> Result<(), Failure> {
+    let (client, dir, functions) = (shared.engine.client(), shared.engine.path().display(), &shared.scripts.functions);
+    flush::finish_interrupted(&client)?;
+    load_stored_libraries(&client, functions)?;
+    if stored_source(&client)?.is_some() {
+        return Err(Failure::usage(format!("{dir} follows another server; end that with REPLICAOF NO ONE")));
+    }
+    if !is_incomplete(&client)? && (has_keys(&client)? || !functions.libraries().is_empty()) {
+        return Err(Failure::usage(format!(
+            "{dir} already has keys or functions; import into a new or empty database"
+        )));
+    }
+    Ok(())
+}
+
+fn has_keys(client: &Client) -> Result<bool, Error> {
+    let snapshot = client.snapshot()?;
+    (0..DATABASES).map(Keyspace).try_fold(false, |found, keyspace| {
+        Ok(found || client.scan(&snapshot, ScanRange::all(keyspace))?.next_key()?.is_some())
+    })
+}
+
+fn load_files(shared: &Arc<Shared>, import: Import) -> Result<ImportReport, Failure> {
+    const SKIP_OPTION: &str = "--skip-unsupported";
+    shared.replica.is_active.store(true, Ordering::Release);
+    let (mut loader, mut commands) = (Loader::new(shared)?, 0);
+    loader.skips_unsupported = import.skips_unsupported;
+    for (name, content) in import.files {
+        match load_file(&mut loader, &mut Input::new(content), import.is_merge) {
+            Ok(count) => commands += count,
+            Err(error) => {
+                let Failure { status, message } = loader.failure(error, SKIP_OPTION);
+                // If this fails too, the marker keeps the keys from being served.
+                let _ = loader.has_begun.then(|| loader.discard());
+                return Err(Failure::new(status, format!("{name}: {message}; nothing was imported")));
+            }
+        }
+    }
+    if commands > 0 {
+        field_expiry::mark_in_use(&shared.engine.client())?;
+    }
+    loader.complete().map_err(|error| loader.failure(error, SKIP_OPTION))?;
+    Ok(ImportReport { keys: loader.keys, libraries: loader.libraries, commands, skipped: loader.unsupported() })
+}
+
+/// Loads a snapshot, commands, or a snapshot followed by commands. Returns the number of commands.
+fn load_file(loader: &mut Loader, input: &mut Input<impl Read>, is_merge: bool) -> Result<u64, LoadError> {
+    if is_rdb(input)? {
+        loader.load_snapshot(input)?;
+    } else if !matches!(input.peek(1)?, b"" | b"*" | b"#") {
+        return Err(input.error("this is neither an RDB file nor an append-only file; is it compressed?").into());
+    }
+    loader.begin(None)?;
+    loader.select(0)?;
+    let mut count = 0;
+    while !is_at_end(input)? {
+        if is_merge {
+            return Err(LoadError::Failed(Failure::usage("an append-only file must be the only input")));
+        }
+        let mut commands = Commands::default();
+        while !commands.is_full() && !input.peek(1)?.is_empty() {
+            commands.read(input)?;
+        }
+        count += commands.iter().count() as u64;
+        loader.apply(commands)?;
+    }
+    Ok(count)
+}
+
+/// `redis-cli --rdb -` cannot remove the mark that ends a transfer.
+fn is_at_end(input: &mut Input<impl Read>) -> Result<bool, ReadError> {
+    const MARK_LEN: usize = 40;
+    let rest = input.peek(MARK_LEN + 1)?;
+    Ok(rest.is_empty() || rest.len() == MARK_LEN && rest.iter().all(u8::is_ascii_alphanumeric))
+}
+
+/// Returns the number of keys, and the servers that load the file.
+pub fn export(settings: &Settings, out: &mut dyn Write) -> Result<(u64, &'static str), Failure> {
+    const ADVICE: &str = "`redis-cli --rdb FILE` exports from a running server";
+    directories::require("the directory", &settings.dir)?;
+    refuse_other_directories(settings, ADVICE)?;
+    let options = Options { read_only: true, shards: None, keep_log: None, ..settings.engine_options() };
+    let engine = Engine::open(&settings.dir, options).map_err(|error| match error {
+        Error::Locked { .. } => Failure::new(exit::IN_USE, format!("{error}; {ADVICE}")),
+        _ => error.into(),
+    })?;
+    let (client, functions) = (engine.client(), Functions::default());
+    if is_incomplete(&client)? {
+        return Err(Failure::usage(format!("{} holds only a part of an import", settings.dir.display())));
+    }
+    flush::finish_interrupted(&client).map_err(|error| {
+        Failure::usage(format!("cannot complete an interrupted FLUSHALL or FLUSHDB; start the server once: {error}"))
+    })?;
+    load_stored_libraries(&client, &functions)?;
+    let libraries: Vec<_> = functions.libraries().values().map(|library| library.source.clone()).collect();
+    let exported = rdb_export::export(&client, &libraries, settings.exports_for_valkey, &mut |chunk| {
+        out.write_all(&chunk).map_err(|error| CommandError::text(format!("ERR cannot write the file: {error}")))
+    });
+    let (keys, format) = exported.map_err(|error| match error.cause() {
+        Some(cause) => cause.clone().into(),
+        None => Failure::new(exit::DISK, String::from_utf8_lossy(error.as_bytes()).trim_start_matches("ERR ")),
+    })?;
+    engine.close()?;
+    Ok((keys, format.servers()))
+}

@@ -1,0 +1,172 @@
+//! `REPLICAOF`, with real servers and with a scripted source that breaks its link at chosen bytes.
+
+use std::io::Write as _;
+use std::net::{TcpListener, TcpStream};
+
+use corering_rdb::Input;
+use corering_rdb::aof::Commands;
+use corering_resp::Value;
+
+use super::{SERVERS, assert_contents, contents, fill, info, start_redis};
+use crate::common::client::{REPLY_TIMEOUT, encode};
+use crate::common::{Client, Server, until};
+
+fn catch_up(replica: &mut Client, source: &mut Client) {
+    until("the replica has caught up", || {
+        assert_eq!(info(replica, "master_link_stopped"), "0", "{}", info(replica, "master_link_error"));
+        info(replica, "master_link_status") == "up"
+            && info(replica, "slave_repl_offset") == info(source, "master_repl_offset")
+    });
+}
+
+#[test]
+fn a_replica_follows_resumes_and_takes_over() {
+    for (variable, diskless) in SERVERS.into_iter().zip(["no", "yes", "yes"]) {
+        let Some(redis) = start_redis(variable, &["--repl-diskless-sync", diskless]) else { continue };
+        let server = Server::standalone(&[]);
+        let (mut source, mut replica) = (redis.client(), server.client());
+        replica.ok("SET replaced v");
+        fill(&mut source, 1, 200);
+        replica.ok(&format!("REPLICAOF 127.0.0.1 {}", redis.port));
+        catch_up(&mut replica, &mut source);
+        assert!(replica.text("SET k v").starts_with("READONLY"));
+        assert!(replica.text("EVAL redis.call('DEL','k') 0").contains("READONLY"));
+        assert_eq!(source.integer("CLIENT KILL TYPE replica"), 1);
+        fill(&mut source, 2, 200);
+        catch_up(&mut replica, &mut source);
+        assert_eq!([info(&mut source, "sync_full"), info(&mut source, "sync_partial_ok")], ["1", "1"]);
+        assert_contents(server.client(), &contents(redis.client()));
+        source.ok("DEBUG CHANGE-REPL-ID");
+        assert_eq!(source.integer("CLIENT KILL TYPE replica"), 1);
+        source.integer("DEL list5");
+        catch_up(&mut replica, &mut source);
+        assert_eq!(info(&mut source, "sync_full"), "2");
+        source.ok("SET last v EX 9000");
+        assert_eq!(source.integer("WAIT 1 60000"), 1);
+        if variable == SERVERS[1] {
+            until("the held clock advances", || replica.integer("PTTL last") < 9_000_000);
+        }
+        replica.ok("REPLICAOF NO ONE");
+        assert_contents(server.client(), &contents(source));
+        replica.ok("SET k v PX 1");
+        until("keys expire again", || replica.cmd("GET k") == Value::Null);
+    }
+}
+
+#[test]
+fn a_replica_signs_in_over_tls_and_says_why_it_cannot() {
+    let home = tempfile::tempdir().unwrap();
+    let [cert, key] = ["crt", "key"].map(|name| home.path().join(name).display().to_string());
+    let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    std::fs::write(&cert, issued.cert.pem()).unwrap();
+    std::fs::write(&key, issued.signing_key.serialize_pem()).unwrap();
+    let flags = ["--tls-cert-file", &cert, "--tls-key-file", &key, "--tls-ca-cert-file", &cert];
+    let Some(redis) = start_redis(SERVERS[2], &flags) else { return };
+    let (mut source, mut port) = (redis.client(), 0);
+    until("the source has a TLS port", || {
+        port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        !source.cmd(&format!("CONFIG SET tls-port {port}")).is_error()
+    });
+    source.ok("ACL SETUSER mover on >hunter2 +psync +replconf");
+    let server = Server::standalone(&["--tls-replication", "yes", "--masteruser", "mover", "--masterauth", "hunter1"]);
+    let mut replica = server.client();
+    // The replayed commands must not depend on this server's users.
+    ["ACL SETUSER a on nopass ~* +@all", "AUTH a x", "ACL SETUSER default off -@all"]
+        .iter()
+        .for_each(|it| replica.ok(it));
+    replica.ok(&format!("REPLICAOF 127.0.0.1 {port}"));
+    until("the certificate is rejected", || !info(&mut replica, "master_link_error").is_empty());
+    replica.ok(&format!(
+        "CONFIG SET tls-replication-ca-file {cert} tls-client-cert-file {cert} tls-client-key-file {key}"
+    ));
+    until("the password is rejected", || info(&mut replica, "master_link_error").contains("WRONGPASS"));
+    replica.ok("CONFIG SET masterauth hunter2");
+    catch_up(&mut replica, &mut source);
+    fill(&mut source, 1, 2);
+    catch_up(&mut replica, &mut source);
+    assert_contents(replica, &contents(source));
+    assert!(!server.log_text().contains("hunter"));
+}
+
+/// Its key `k` expired at 5,000 ms, after the snapshot's time.
+const SNAPSHOT: &[u8] = b"+FULLRESYNC id 100\r\n\n$24\r\nREDIS0004\xfc\x88\x13\0\0\0\0\0\0\0\x01k\x011\xff";
+
+struct ScriptedSource(TcpListener);
+
+impl ScriptedSource {
+    fn followed_by(replica: &mut Client) -> ScriptedSource {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        socket2::SockRef::from(&listener).set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
+        replica.ok(&format!("REPLICAOF 127.0.0.1 {}", listener.local_addr().unwrap().port()));
+        ScriptedSource(listener)
+    }
+
+    /// Answers the next PSYNC, which must ask for `offset`.
+    fn answer(&self, offset: &str, reply: &[u8]) -> TcpStream {
+        let mut input = Input::new(self.0.accept().unwrap().0);
+        loop {
+            let mut commands = Commands::default();
+            commands.read(&mut input).unwrap();
+            let (_, request) = commands.iter().next().unwrap();
+            if request.arg(0) == b"PSYNC" {
+                assert_eq!(request.arg(2), offset.as_bytes());
+                input.source.write_all(reply).unwrap();
+                return input.source;
+            }
+            input.source.write_all(b"+OK\r\n").unwrap();
+        }
+    }
+
+    /// Also closes the connection on which the replica asks for the time.
+    fn synchronize(&self, offset: &str, reply: &[u8]) -> TcpStream {
+        let link = self.answer(offset, reply);
+        self.0.accept().unwrap();
+        link
+    }
+}
+
+#[test]
+fn an_interrupted_transaction_runs_once_on_a_key_that_only_the_source_may_expire() {
+    let server = Server::standalone(&[]);
+    let mut replica = server.client();
+    let source = ScriptedSource::followed_by(&mut replica);
+    let open = [encode(&["MULTI"]), encode(&["INCR", "k"]), encode(&["PERSIST", "k"])].concat();
+    source.synchronize("-1", SNAPSHOT).write_all(&open).unwrap();
+    let mut link = source.synchronize("101", b"+CONTINUE\r\n");
+    assert_eq!(replica.text("GET k"), "1");
+    link.write_all(&[open, encode(&["EXEC"])].concat()).unwrap();
+    until("the transaction has run", || replica.text("GET k") == "2");
+    link.write_all(&encode(&["JSON.SET", "j", "$", "1"])).unwrap();
+    until("replication stops", || info(&mut replica, "master_link_error").contains("command JSON.SET"));
+    replica.ok("REPLICAOF NO ONE");
+    assert_eq!(replica.integer("INCR k"), 3);
+}
+
+#[test]
+fn a_crash_in_any_state_never_serves_a_part_of_a_snapshot() {
+    let home = tempfile::tempdir().unwrap();
+    let start = || Server::start_logging(&home.path().join("data"), home.path(), &[]).unwrap();
+    let restart = |mut server: Server| {
+        server.kill();
+        start()
+    };
+    let server = start();
+    server.client().ok("SET old v");
+    let source = ScriptedSource::followed_by(&mut server.client());
+    let _connecting = source.answer("-1", b"");
+    let server = restart(server);
+    assert_eq!(server.client().text("GET old"), "v");
+    let _loading = source.answer("-1", &SNAPSHOT[..SNAPSHOT.len() - 1]);
+    until("the load begins", || info(&mut server.client(), "loading") == "1");
+    let server = restart(server);
+    assert!(server.client().text("GET old").starts_with("LOADING"));
+    assert!(server.client().text("REPLICAOF NO ONE").contains("now empty"));
+    assert_eq!(server.client().integer("DBSIZE"), 0);
+    let source = ScriptedSource::followed_by(&mut server.client());
+    let _connected = source.synchronize("-1", &[SNAPSHOT, &encode(&["PERSIST", "k"])].concat());
+    until("the command has run", || info(&mut server.client(), "slave_repl_offset") == "124");
+    let server = restart(server);
+    assert!(server.client().text("INCR k").starts_with("READONLY"));
+    server.client().ok("REPLICAOF NO ONE");
+    assert_eq!(restart(server).client().integer("INCR k"), 2);
+}
