@@ -10,7 +10,7 @@
 use std::io::Read;
 use std::ops::Range;
 
-use corering_resp::{OwnedRequest, Request, parse_u64, split_inline};
+use corering_resp::{OwnedRequest, Request, parse_i64, parse_u64, split_inline};
 
 use super::{DECODED_MAX, Input, ReadError};
 
@@ -86,7 +86,7 @@ fn read_number(input: &mut Input<impl Read>, prefix: u8) -> Result<u64, ReadErro
     if input.peek(1)?.first().is_some_and(|first| *first != prefix) {
         return Err(invalid());
     }
-    input.line()?[1..].strip_suffix(b"\r\n").and_then(parse_u64).ok_or_else(invalid)
+    input.line()?[1..].strip_suffix(b"\r\n").and_then(|text| parse_i64(text)?.try_into().ok()).ok_or_else(invalid)
 }
 
 /// Returns the names of a manifest's files, in the order in which they are loaded.

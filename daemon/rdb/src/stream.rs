@@ -320,10 +320,12 @@ pub(super) fn encode_node(entries: &[Entry], form: BackLength) -> Vec<u8> {
 }
 
 fn read_node(first: Id, bytes: &[u8], reader: &mut impl Decode) -> Result<Vec<Entry>> {
-    let mut items = listpack::read(bytes)?.into_iter();
+    let mut items = corering_resp::OwnedRequest::with_capacity(bytes.len().min(NODE_BYTES_MAX) / 2, bytes.len());
+    listpack::for_each(bytes, |item| items.push(item))?;
+    let mut items = items.request().iter();
     let mut next = || items.next().ok_or(Damaged);
-    let number = |text: Vec<u8>| corering_resp::parse_i64(&text).ok_or(Damaged);
-    let count = |text: Vec<u8>| number(text).and_then(|count| usize::try_from(count).map_err(|_| Damaged));
+    let number = |text: &[u8]| corering_resp::parse_i64(text).ok_or(Damaged);
+    let count = |text: &[u8]| number(text).and_then(|count| usize::try_from(count).map_err(|_| Damaged));
     let (live, deleted, names) = (count(next()?)?, count(next()?)?, count(next()?)?);
     let names = (0..names).map(|_| next()).collect::<Result<Vec<_>>>()?;
     next()?;
@@ -338,11 +340,11 @@ fn read_node(first: Id, bytes: &[u8], reader: &mut impl Decode) -> Result<Vec<En
         if flags & SAME_FIELDS != 0 {
             for name in &names {
                 reader.charge(name.len())?;
-                fields.extend([name.clone(), next()?]);
+                fields.extend([name.to_vec(), next()?.to_vec()]);
             }
         } else {
             for _ in 0..count(next()?)? {
-                fields.extend([next()?, next()?]);
+                fields.extend([next()?.to_vec(), next()?.to_vec()]);
             }
         }
         next()?;

@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering;
 use corering_cluster::control::ControlSender;
 use corering_cluster::join;
 use corering_engine::layout::SUPERBLOCK_FILE;
-use corering_engine::{Client, Engine, Error, Keyspace, Options, ScanRange, destroy};
-use corering_exec::config::{DATABASES, Settings};
+use corering_engine::{Engine, Error, Options, destroy};
+use corering_exec::config::Settings;
 use corering_exec::errors::CommandError;
 use corering_exec::exit::{self, Failure};
 use corering_exec::{field_expiry, flush};
@@ -23,7 +23,7 @@ use corering_types::key::rdb_export;
 use super::process_state::ProcessState;
 use crate::command::functions::load_stored_libraries;
 use crate::command::transfer::follow::stored_source;
-use crate::command::transfer::loader::{LoadError, Loader, is_incomplete};
+use crate::command::transfer::loader::{LoadError, Loader, has_keys, is_incomplete};
 use crate::connection::shared::Shared;
 use crate::directories;
 use crate::logging::LevelHandle;
@@ -85,13 +85,6 @@ fn check_empty(shared: &Shared) -> Result<(), Failure> {
         )));
     }
     Ok(())
-}
-
-fn has_keys(client: &Client) -> Result<bool, Error> {
-    let snapshot = client.snapshot()?;
-    (0..DATABASES).map(Keyspace).try_fold(false, |found, keyspace| {
-        Ok(found || client.scan(&snapshot, ScanRange::all(keyspace))?.next_key()?.is_some())
-    })
 }
 
 fn load_files(shared: &Arc<Shared>, import: Import) -> Result<ImportReport, Failure> {

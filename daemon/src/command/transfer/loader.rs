@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use corering_engine::format::page::PAGE_KEY_TAIL;
-use corering_engine::{Client, Durability, Error, Expiry, KEY_LEN_MAX, Keyspace, WriteOptions};
+use corering_engine::{Client, Durability, Error, Expiry, KEY_LEN_MAX, Keyspace, ScanRange, WriteOptions};
 use corering_exec::config::DATABASES;
 use corering_exec::exit::{self, Failure};
 use corering_rdb::aof::Commands;
@@ -18,6 +18,7 @@ use corering_rdb::file_reader::{FileReader, Part, Record, quoted};
 use corering_rdb::{Input, ReadError, ValueType};
 use corering_resp::{Request, parse_u64};
 use corering_types::key::rdb_import::KeyImporter;
+use futures_lite::future::block_on;
 
 use super::replay::{FailedCommand, Replayer};
 use crate::connection::shared::Shared;
@@ -54,6 +55,13 @@ impl From<Error> for LoadError {
 /// Whether the database holds the remains of an interrupted import or full synchronization.
 pub fn is_incomplete(client: &Client) -> Result<bool, Error> {
     client.get_with(METADATA, INCOMPLETE_KEY, |found| found.is_some())
+}
+
+pub fn has_keys(client: &Client) -> Result<bool, Error> {
+    let snapshot = client.snapshot()?;
+    (0..DATABASES).map(Keyspace).try_fold(false, |found, keyspace| {
+        Ok(found || block_on(client.scan_once(&snapshot, ScanRange::all(keyspace)))?.next_key()?.is_some())
+    })
 }
 
 pub struct Loader {
@@ -102,7 +110,10 @@ impl Loader {
     }
 
     fn delete_all(&mut self) -> Result<(), LoadError> {
-        self.run(0, &[b"FLUSHALL"])?;
+        // After the scan of FLUSHALL the memtables stay sorted, which makes each new key much slower.
+        if has_keys(&self.client)? {
+            self.run(0, &[b"FLUSHALL"])?;
+        }
         self.run(0, &[b"FUNCTION", b"FLUSH"])
     }
 

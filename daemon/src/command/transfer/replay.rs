@@ -4,6 +4,7 @@
 //! reply is reported, because the command has succeeded on the other server.
 //! Does not: wait for the disk.
 
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -96,7 +97,11 @@ async fn replay(session: &mut Session, commands: &Commands) -> Vec<FailedCommand
         let outcome = match resolve(&last, request) {
             Ok(Resolved::Run(entry)) => {
                 let adjusted = match entry.command.name {
-                    "xadd" => without_producer(request),
+                    "xadd" => match producer_option(request) {
+                        // Redis also logs the duplicates that it has dropped, but gives them no ID.
+                        Some((_, b"*")) => continue,
+                        found => found.map(|(option, _)| without(request, option)),
+                    },
                     _ => add_to_relative_expiry(entry, request, lag_ms),
                 };
                 run_one(session, entry, adjusted.as_ref().map_or(request, OwnedRequest::request)).await
@@ -169,18 +174,21 @@ fn add_to_relative_expiry(entry: &CommandEntry, request: Request<'_>, lag_ms: u6
     Some(OwnedRequest::from_args(&args))
 }
 
-/// Removes `IDMP` or `IDMPAUTO` from an XADD. The source has already decided that the entry is new.
-fn without_producer(request: Request<'_>) -> Option<OwnedRequest> {
-    let mut at = 2;
-    let option = loop {
+/// Finds the option `IDMP` or `IDMPAUTO` of an XADD, and its ID. The source has already applied it.
+fn producer_option(request: Request<'_>) -> Option<(Range<usize>, &[u8])> {
+    let (mut at, mut option) = (2, None);
+    loop {
         at += match request.get(at)?.to_ascii_lowercase().as_slice() {
-            b"idmp" => break at..at + 3,
-            b"idmpauto" => break at..at + 2,
+            b"idmp" => option.insert(at..at + 3).len(),
+            b"idmpauto" => option.insert(at..at + 2).len(),
             b"nomkstream" | b"keepref" | b"delref" | b"acked" => 1,
             b"maxlen" | b"minid" | b"limit" => 2 + usize::from(matches!(request.get(at + 1)?, b"=" | b"~")),
-            _ => return None,
+            _ => return option.zip(request.get(at)).filter(|_| request.len() > at + 2),
         };
-    };
-    let kept = request.iter().enumerate().filter(|(at, _)| !option.contains(at)).map(|(_, arg)| arg.to_vec());
-    (request.len() > option.end + 2).then(|| OwnedRequest::from_args(&kept.collect::<Vec<_>>()))
+    }
+}
+
+fn without(request: Request<'_>, args: Range<usize>) -> OwnedRequest {
+    let kept = request.iter().enumerate().filter(|(at, _)| !args.contains(at)).map(|(_, arg)| arg.to_vec());
+    OwnedRequest::from_args(&kept.collect::<Vec<_>>())
 }

@@ -120,6 +120,20 @@ fn nothing_expires_during_a_replay() {
 }
 
 #[test]
+fn the_export_of_a_killed_server_has_the_writes_in_its_log() {
+    let (home, copy) = (Home::new(), Home::new());
+    let mut server = home.serve();
+    (1..=2).for_each(|round| fill(&mut server.client(), round, 100));
+    server.client().integer("SETRANGE pieces 50000 a");
+    server.client().integer("SETRANGE pieces 7 b");
+    let expected = contents(server.client());
+    server.kill();
+    home.expect(&format!("export {}", copy.path("dump.rdb")), 0, &["Redis 7.4"]);
+    copy.expect("import dump.rdb", 0, &[]);
+    assert_contents(copy.serve().client(), &expected);
+}
+
+#[test]
 fn a_bad_file_names_its_offset_and_imports_nothing() {
     let home = Home::new();
     let body = b"REDIS0010\0\x01k\x01v\xff";

@@ -43,7 +43,7 @@ fn fill(client: &mut Client, round: u32, len_max: u32) {
             redis.pcall('HPEXPIREAT', 'hash' .. len, later, 'FIELDS', 1, round .. '.7919')
             redis.call('PEXPIREAT', 'zset' .. len, later)
         end
-        redis.pcall('XADD', 'idempotent', 'IDMP', 'p', round, '*', 'f', 'v')
+        for _ = 1, 2 do redis.pcall('XADD', 'idempotent', 'IDMP', 'p', round, 'MAXLEN', '~', 9, '*', 'f', 'v') end
         redis.call('SELECT', 15)
         redis.call('HSET', 'plain', 'f' .. round, '', '', 'v')
         redis.call('SET', '', round, 'PXAT', later)";

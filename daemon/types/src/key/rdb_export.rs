@@ -10,6 +10,7 @@ use corering_exec::fields;
 use corering_exec::key_view::{COLLECTION_TYPES, HASH, LIST, SET, SORTED_SET, STREAM};
 use corering_rdb::ValueType;
 use corering_rdb::file_writer::{FileWriter, Format};
+use futures_lite::future::block_on;
 
 use super::rdb_value::{read_entry, read_stream_metadata};
 use crate::stream::streams::{ENTRIES, METADATA, decode_fields};
@@ -43,7 +44,7 @@ pub fn export(
 
 fn for_each_key(client: &Client, snapshot: &Snapshot, mut f: impl FnMut(Key<'_>) -> CommandResult) -> CommandResult {
     for keyspace in (0..DATABASES).map(Keyspace) {
-        let mut scan = client.scan(snapshot, ScanRange::all(keyspace))?;
+        let mut scan = block_on(client.scan_once(snapshot, ScanRange::all(keyspace)))?;
         while let Some((name, value)) = scan.next_ref()? {
             f(Key { client, snapshot, keyspace, name, value })?;
         }
