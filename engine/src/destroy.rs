@@ -107,8 +107,14 @@ impl Remover {
             self.fs.open(Path::new(name), OpenMode::Read).and_then(|file| file.size()).is_ok_and(|size| size == 0)
         };
         let all_own = names.iter().all(|name| TopEntry::parse(name).is_some() || is_file_system_name(name));
+        let has_keyring = || all_own && matches!(crate::encryption::read_keyring(&self.fs), Ok(Some(_)));
         let is_unfinished = (all_own || has(TopEntry::Lock)) && (is_marker(CREATING_FILE) || is_marker(RESTORING_FILE));
-        if names.iter().any(|name| name == DESTROYING_FILE) || has_shard || is_unfinished || has_superblock() {
+        if names.iter().any(|name| name == DESTROYING_FILE)
+            || has_shard
+            || is_unfinished
+            || has_superblock()
+            || has_keyring()
+        {
             return Ok(true);
         }
         if names.iter().all(|name| name == LOCK_FILE || is_file_system_name(name)) {

@@ -68,7 +68,8 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// - [`Error::InvalidArgument`]: an option is out of range.
+    /// - [`Error::InvalidArgument`]: an option is out of range, or the
+    ///   [encryption key is wrong](Error::is_wrong_key).
     /// - [`Error::Locked`]: the database is already open.
     /// - [`Error::Corrupt`], [`Error::Incompatible`]: its files are damaged, or this version cannot
     ///   read them.
@@ -127,6 +128,7 @@ impl Engine {
 
     /// Like [`Engine::open`], for the directory of a real or simulated host.
     pub async fn open_on(host: Arc<dyn Host>, options: Options) -> Result<Engine> {
+        let host = crate::encryption::host_for(host, &options)?;
         // A read-only open works on a temporary copy, whose log positions must not reach the
         // archive.
         let archive_dir = options.keep_log.as_ref().filter(|_| !options.read_only);

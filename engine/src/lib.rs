@@ -11,6 +11,7 @@ pub mod check;
 pub mod client;
 mod copy_detector;
 pub mod destroy;
+pub mod encryption;
 pub mod engine;
 pub mod eviction;
 mod open;
@@ -56,6 +57,7 @@ pub use client::{
 pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
 pub use corering_base::wait_group::{Awaited, Wakes};
 pub use corering_runtime::messages::{MESSAGE_LEN_MAX, MESSAGES_MAX, Message, MessageLevel, Messages};
+pub use encryption::EncryptionKey;
 pub use engine::{Engine, Local};
 pub use error::{Error, Poisoned, Result, Stage};
 pub use eviction::{CacheLimit, CacheStats, EvictionPolicy};

@@ -113,6 +113,7 @@ for_each_target!(
     copy_marker,
     der,
     edits,
+    encryption,
     entry,
     entry_log,
     ephemeral,
@@ -160,7 +161,13 @@ fn every_target_is_tested() {
 const FORMAT_DIRS: [&str; 3] =
     ["../engine/format/src", "../engine/raft/src/format", "../engine/src/replication/format"];
 /// Format files that another file's target covers.
-const COVERED_BY: [(&str, &str); 3] = [("change", "record"), ("le", "record"), ("set_backs", "proposal")];
+const COVERED_BY: [(&str, &str); 5] = [
+    ("encrypted_record", "encryption"),
+    ("keyring", "encryption"),
+    ("change", "record"),
+    ("le", "record"),
+    ("set_backs", "proposal"),
+];
 /// Format files that decode nothing.
 const WITHOUT_DECODER: [&str; 7] =
     ["commit_outcome", "damage", "lib", "mirror_file", "mod", "pending_load", "placement"];

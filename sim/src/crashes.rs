@@ -21,7 +21,7 @@ use corering_simulator::harness::{CrashPlan, Failure, RunContext, Summary, enume
 
 use crate::scenario::REPLAY_SEPARATOR;
 use crate::stats::RunStats;
-use crate::support::{check_after_crash, check_closed, text};
+use crate::support::{Storage, check_after_crash, check_closed, text};
 use crate::swarm::model::{Content, KeyState, Model};
 
 /// Later than the end of any run.
@@ -193,18 +193,20 @@ struct Oracle {
     model: Model,
     next: u64,
     shards: u16,
+    storage: Storage,
 }
 
 fn key_name(key: usize) -> Vec<u8> {
     format!("key:{key}").into_bytes()
 }
 
-async fn open(host: &Arc<dyn Host>, shards: u16) -> Result<Engine, String> {
+async fn open(host: &Arc<dyn Host>, shards: u16, storage: Storage) -> Result<Engine, String> {
     let options = Options {
         shards: Some(shards),
         segment_bytes: 64 << 10,
         memtable_bytes: 64 << 10,
         inbox_len: 4,
+        encryption_key: storage.key(),
         ..Options::default()
     };
     Engine::open_on(Arc::clone(host), options).await.map_err(text)
@@ -320,8 +322,8 @@ async fn close(engine: &Engine, oracle: &Rc<RefCell<Oracle>>) -> Result<(), Stri
 
 /// Opens the database and compares its contents with the model.
 async fn open_and_verify(ctx: &RunContext<Oracle>) -> Result<(Engine, ScriptClient), String> {
-    let shards = ctx.model.borrow().shards;
-    let engine = open(&ctx.host, shards).await?;
+    let Oracle { shards, storage, .. } = *ctx.model.borrow();
+    let engine = open(&ctx.host, shards, storage).await?;
     let client = engine.client();
     let found = (0..KEYS)
         .map(|key| client.get(Keyspace::DEFAULT, &key_name(key)))
@@ -379,12 +381,23 @@ pub fn run(
     points_max: Option<usize>,
     replay_text: Option<&str>,
 ) -> Result<RunStats, String> {
+    run_on(Storage::Plain, script, seed, points_max, replay_text)
+}
+
+/// Like [`run`], with or without encryption.
+pub fn run_on(
+    storage: Storage,
+    script: &'static Script,
+    seed: u64,
+    points_max: Option<usize>,
+    replay_text: Option<&str>,
+) -> Result<RunStats, String> {
     let mut plan = CrashPlan::new(script.name, seed);
     plan.config = SimConfig { step_budget: 300_000, ..plan.config };
     plan.points_max = points_max;
     plan.damages = 2;
     let names = (0..KEYS).map(|key| (Keyspace::DEFAULT, key_name(key))).collect();
-    let oracle = Oracle { model: Model::new(names), next: 0, shards: script.shards };
+    let oracle = Oracle { model: Model::new(names), next: 0, shards: script.shards, storage };
     let run_script = |ctx: RunContext<Oracle>| -> LocalFuture<'static, _> { Box::pin(run_script(ctx, script.steps)) };
     let check = |ctx: RunContext<Oracle>| -> LocalFuture<'static, _> { Box::pin(check(ctx)) };
     let done: Result<Summary, Box<Failure>> = match replay_text {
@@ -405,4 +418,9 @@ pub fn run(
 /// Runs the script that the seed selects, crashing it at every crash point.
 pub fn run_seed(seed: u64, replay_text: Option<&str>) -> Result<RunStats, String> {
     run(&SCRIPTS[(seed / 50 % SCRIPTS.len() as u64) as usize], seed, None, replay_text)
+}
+
+/// Like [`run_seed`] with encryption, for one in 200 seeds.
+pub fn run_encrypted_seed(seed: u64, replay_text: Option<&str>) -> Result<RunStats, String> {
+    run_on(Storage::Encrypted, &SCRIPTS[(seed / 200 % SCRIPTS.len() as u64) as usize], seed, None, replay_text)
 }

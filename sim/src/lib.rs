@@ -11,3 +11,5 @@ pub mod scenario;
 pub mod stats;
 mod support;
 pub mod swarm;
+
+pub use support::Storage;

@@ -11,13 +11,12 @@ use std::path::Path;
 use std::rc::Rc;
 
 use corering_engine::Error;
-use corering_engine::check::check_on;
 use corering_engine::runtime::BLOCK;
 use corering_simulator::{Disk, Rng, Sim, SimConfig};
 
 use self::closed::{ClosedDb, build_closed_db};
 use crate::stats::RunStats;
-use crate::support::text;
+use crate::support::{Storage, check, text};
 
 /// One injected corruption.
 #[derive(Clone, Debug)]
@@ -89,7 +88,7 @@ fn inject_and_verify(closed: &ClosedDb, corruption: &Corruption) -> Result<bool,
     };
     let config = SimConfig { step_budget: 100_000, ..SimConfig::of_seed(3) };
     let sim = Sim::with(3, config, disk);
-    let checked = sim.block_on(check_on(sim.host(), &mut |_| ())).map_err(text)?;
+    let checked = sim.block_on(check(&sim.host())).map_err(text)?;
     let read = sim.block_on(closed.read_contents(sim.clone())).map_err(text)?;
     sim.power_off();
     // A log spans its segments, so damage in one may be reported against the next one or against
@@ -144,12 +143,25 @@ fn seed_share(seed: u64, len: usize) -> impl Iterator<Item = usize> {
 
 thread_local! {
     /// Built once per thread, for all seeds that it runs.
-    static CLOSED: Rc<ClosedDb> = Rc::new(build_closed_db().expect("a disk without faults"));
+    static CLOSED: Rc<ClosedDb> = Rc::new(build_closed_db(Storage::Plain).expect("a disk without faults"));
+    static ENCRYPTED: Rc<ClosedDb> = Rc::new(build_closed_db(Storage::Encrypted).expect("a disk without faults"));
+}
+
+fn closed_db(storage: Storage) -> Rc<ClosedDb> {
+    match storage {
+        Storage::Plain => CLOSED.with(Rc::clone),
+        Storage::Encrypted => ENCRYPTED.with(Rc::clone),
+    }
+}
+
+/// Each pass over all corruptions is followed by one with encryption.
+fn storage_of(seed: u64) -> Storage {
+    if (seed / PARTITIONS).is_multiple_of(2) { Storage::Plain } else { Storage::Encrypted }
 }
 
 /// Flips each bit of the seed's share of bytes.
 pub fn run_bit_flips(seed: u64, _replay: Option<&str>) -> Result<RunStats, String> {
-    let closed = CLOSED.with(Rc::clone);
+    let closed = closed_db(storage_of(seed));
     let offsets = byte_offsets(&closed.disk);
     let all = seed_share(seed, offsets.len()).flat_map(|at| (0..8).map(move |bit| (at, bit)));
     let corruptions = all.map(|(at, bit)| Corruption::Bit { path: offsets[at].0.clone(), byte: offsets[at].1, bit });
@@ -158,7 +170,7 @@ pub fn run_bit_flips(seed: u64, _replay: Option<&str>) -> Result<RunStats, Strin
 
 /// Runs the seed's share of block swaps.
 pub fn run_block_swaps(seed: u64, _replay: Option<&str>) -> Result<RunStats, String> {
-    let closed = CLOSED.with(Rc::clone);
+    let closed = closed_db(storage_of(seed));
     let pairs = swaps(&closed.disk);
     let corruptions =
         seed_share(seed, pairs.len()).map(|at| Corruption::Swap { a: pairs[at].0.clone(), b: pairs[at].1.clone() });
@@ -173,16 +185,16 @@ fn to_stats(what: &'static str, done: CorruptionCounts) -> RunStats {
 }
 
 /// Swaps every pair of blocks at the same offset in two tables. These blocks are the most alike.
-pub fn swap_blocks_between_tables() -> Result<CorruptionCounts, String> {
-    let closed = CLOSED.with(Rc::clone);
+pub fn swap_blocks_between_tables(storage: Storage) -> Result<CorruptionCounts, String> {
+    let closed = closed_db(storage);
     let pairs = swaps(&closed.disk).into_iter();
     let alike = pairs.filter(|(a, b)| a.1 == b.1 && a.0.contains("/tables/") && b.0.contains("/tables/"));
     inject_all(&closed, alike.map(|(a, b)| Corruption::Swap { a, b }))
 }
 
 /// Runs a random sample of all bit flips and block swaps, for quick tests.
-pub fn sample(seeds: Range<u64>) -> Result<[CorruptionCounts; 2], String> {
-    let closed = CLOSED.with(Rc::clone);
+pub fn sample(storage: Storage, seeds: Range<u64>) -> Result<[CorruptionCounts; 2], String> {
+    let closed = closed_db(storage);
     let (offsets, pairs) = (byte_offsets(&closed.disk), swaps(&closed.disk));
     let mut rng = Rng::stream(seeds.start, "rot");
     let drawn: Vec<Corruption> = seeds

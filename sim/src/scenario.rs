@@ -5,7 +5,7 @@ use std::ops::Range;
 use corering_simulator::harness::{SeedFailure, run_seeds};
 
 use crate::stats::RunStats;
-use crate::{crashes, fence, rot, swarm};
+use crate::{Storage, crashes, fence, rot, swarm};
 
 /// A seeded test. Given a replay string (the seed, plus the crashes for an enumeration), it runs
 /// only that case and prints every event.
@@ -18,7 +18,7 @@ pub struct Scenario {
     pub run: fn(seed: u64, replay: Option<&str>) -> Result<RunStats, String>,
 }
 
-pub const ALL: [Scenario; 6] = [
+pub const ALL: [Scenario; 8] = [
     Scenario {
         name: "swarm",
         property: "under any mix of operations and faults, every result matches the model, in every epoch",
@@ -40,15 +40,27 @@ pub const ALL: [Scenario; 6] = [
     },
     Scenario {
         name: "bits",
-        property: "every bit flip in a closed database is harmless or reported with its location; 1000 consecutive seeds flip all bits",
+        property: "every bit flip in a closed database is harmless or reported with its location; 2000 consecutive seeds flip all bits, plain and encrypted",
         one_in: 1,
         run: rot::run_bit_flips,
     },
     Scenario {
         name: "blocks",
-        property: "every swap of two blocks is harmless or reported with its location; 1000 consecutive seeds try all swaps",
+        property: "every swap of two blocks is harmless or reported with its location; 2000 consecutive seeds try all swaps, plain and encrypted",
         one_in: 1,
         run: rot::run_block_swaps,
+    },
+    Scenario {
+        name: "encrypted-swarm",
+        property: "as `swarm`, with encryption at rest",
+        one_in: 4,
+        run: |seed, replay| swarm::run_on(Storage::Encrypted, seed, replay),
+    },
+    Scenario {
+        name: "encrypted-crashes",
+        property: "as `crashes`, with encryption at rest",
+        one_in: 200,
+        run: crashes::run_encrypted_seed,
     },
 ];
 

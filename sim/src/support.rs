@@ -4,8 +4,29 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use corering_engine::Error;
-use corering_engine::check::check_on;
+use corering_engine::check::{CheckReport, check_with_key_on};
+use corering_engine::encryption::EncryptionKey;
+use corering_engine::layout::KEYRING_FILE;
 use corering_engine::runtime::Host;
+
+/// Whether a scenario's database is encrypted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Storage {
+    Plain,
+    Encrypted,
+}
+
+impl Storage {
+    pub fn key(self) -> Option<EncryptionKey> {
+        (self == Storage::Encrypted).then(|| EncryptionKey::new([7; 32]))
+    }
+}
+
+/// Checks a database, with the key if it is encrypted.
+pub async fn check(host: &Arc<dyn Host>) -> Result<CheckReport, Error> {
+    let key = Storage::Encrypted.key().filter(|_| host.fs().exists(KEYRING_FILE.as_ref()).unwrap_or(false));
+    check_with_key_on(Arc::clone(host), key.as_ref(), &mut |_| ()).await
+}
 
 pub fn text(e: impl Display) -> String {
     e.to_string()
@@ -19,10 +40,10 @@ pub async fn check_after_crash(host: &Arc<dyn Host>) -> Result<(), String> {
 
 /// Like [`check_after_crash`], but also tolerates the damage that `known` accepts.
 pub async fn check_ignoring(host: &Arc<dyn Host>, known: &dyn Fn(&str) -> bool) -> Result<(), String> {
-    let report = match check_on(Arc::clone(host), &mut |_| ()).await {
+    let report = match check(host).await {
         Ok(report) => report,
         // Nothing was created yet.
-        Err(Error::InvalidArgument { .. }) => return Ok(()),
+        Err(error @ Error::InvalidArgument { .. }) if !error.is_wrong_key() => return Ok(()),
         Err(error) => return Err(format!("check failed after a crash: {error}")),
     };
     let torn = |what: &str| what.starts_with("copy ") && what.ends_with("torn or damaged");
@@ -34,6 +55,6 @@ pub async fn check_ignoring(host: &Arc<dyn Host>, known: &dyn Fn(&str) -> bool) 
 
 /// Checks that a cleanly closed database has no damage.
 pub async fn check_closed(host: &Arc<dyn Host>) -> Result<(), String> {
-    let report = check_on(Arc::clone(host), &mut |_| ()).await.map_err(|e| format!("checking: {e}"))?;
+    let report = check(host).await.map_err(|e| format!("checking: {e}"))?;
     if report.is_clean() { Ok(()) } else { Err(format!("damage after a clean close:\n{report}")) }
 }

@@ -217,7 +217,7 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Error::InvalidArgument { what } if self.is_condition_failed() || self.is_cache_full() => f.write_str(what),
-            Error::InvalidArgument { what } if self.refusal().is_some() => f.write_str(what),
+            Error::InvalidArgument { what } if self.refusal().is_some() || self.is_wrong_key() => f.write_str(what),
             Error::InvalidArgument { what } => write!(f, "invalid argument: {what}"),
             Error::KeyTooLarge { len, max } => write!(f, "the key has {len} bytes; at most {max} are allowed"),
             Error::ValueTooLarge { len, max } => write!(f, "the value has {len} bytes; at most {max} are allowed"),

@@ -3,6 +3,7 @@
 //! ```text
 //! LOCK                              locked while the database is open or being read offline
 //! superblock                        the database's identity and settings
+//! keyring                           the keys of an encrypted database, under its master key
 //! creating                          present while the database is being created
 //! journal                           small writes of all shards; `journal.new` during creation
 //! pulse                             the copy detector: distinguishes a copy from the original
@@ -34,6 +35,8 @@ pub const LOCK_FILE: &str = "LOCK";
 pub const SUPERBLOCK_FILE: &str = "superblock";
 /// Marks a database that is being created. It is removed once the superblock is durable.
 pub const CREATING_FILE: &str = "creating";
+/// The keys of an encrypted database or backup.
+pub const KEYRING_FILE: &str = "keyring";
 pub const JOURNAL_FILE: &str = "journal";
 /// A journal that is being created.
 pub const UNFINISHED_JOURNAL_FILE: &str = "journal.new";
@@ -60,6 +63,7 @@ pub const UNFINISHED_NODE_FILE: &str = "node.new";
 pub enum TopEntry {
     Lock,
     Superblock,
+    Keyring,
     Creating,
     Journal,
     UnfinishedJournal,
@@ -78,6 +82,7 @@ impl TopEntry {
         match name {
             LOCK_FILE => Some(TopEntry::Lock),
             SUPERBLOCK_FILE => Some(TopEntry::Superblock),
+            KEYRING_FILE => Some(TopEntry::Keyring),
             CREATING_FILE => Some(TopEntry::Creating),
             JOURNAL_FILE => Some(TopEntry::Journal),
             UNFINISHED_JOURNAL_FILE => Some(TopEntry::UnfinishedJournal),

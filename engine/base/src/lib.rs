@@ -6,6 +6,7 @@
 #![deny(unsafe_code)]
 
 pub mod canary;
+pub mod encryption_key;
 pub mod error;
 pub mod event;
 pub mod fork_safe;

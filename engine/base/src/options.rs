@@ -5,6 +5,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::encryption_key::EncryptionKey;
 use crate::error::{Error, Result};
 
 /// Bytes of each shard's write-ahead log that are retained until the log archiver has copied them.
@@ -145,6 +146,9 @@ pub struct Options {
     /// Compression of the SSTables written from now on. A block that compresses poorly is stored
     /// uncompressed. Default: [`Compression::Lz4`].
     pub compression: Compression,
+    /// The master key for encryption at rest. A database that is created with a key is encrypted,
+    /// and opens only with that key; see [`Error::is_wrong_key`]. Default: no encryption.
+    pub encryption_key: Option<EncryptionKey>,
 }
 
 impl Default for Options {
@@ -164,6 +168,7 @@ impl Default for Options {
             inbox_len: 8192,
             pin_threads: false,
             compression: Compression::default(),
+            encryption_key: None,
         }
     }
 }

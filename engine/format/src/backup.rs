@@ -10,6 +10,9 @@
 //! Each shard has the length of its manifest (u32), the manifest, and a fingerprint (u64) per table
 //! in manifest order. `crc` covers all bytes after it. The superblock and the manifests have the
 //! same layout as in a database.
+//!
+//! In an encrypted backup, `magic` and `crc` are followed by an encrypted record of the whole plain
+//! file (`encrypted_record.rs`), which starts with a version too.
 
 use std::ops::Range;
 
@@ -17,6 +20,7 @@ use corering_base::error::Result;
 use corering_base::ids::{CommitTs, ShardId};
 
 use super::damage::Damage;
+use super::encrypted_record;
 use super::le::{Reader, fixed_u16, fixed_u32, fixed_u64};
 use super::manifest::{Manifest, TableMeta};
 use super::superblock::Superblock;
@@ -149,6 +153,17 @@ impl BackupRoot {
         }
         Ok(BackupRoot { at: CommitTs(fixed_u64(head, AT)), wall_ms: fixed_u64(head, WALL_MS), superblock, shards })
     }
+}
+
+/// Returns the root file that holds this encrypted record.
+pub fn frame_encrypted_root(record: &[u8]) -> Vec<u8> {
+    [&MAGIC_BYTES[..], &crc32fast::hash(record).to_le_bytes(), record].concat()
+}
+
+/// Returns the encrypted record of a root file, if it has one and its checksum matches.
+pub fn encrypted_root(file: &[u8]) -> Option<&[u8]> {
+    let record = file.get(CRC.end..).filter(|record| encrypted_record::is_encrypted(record))?;
+    (file[MAGIC] == MAGIC_BYTES && crc32fast::hash(record) == fixed_u32(file, CRC)).then_some(record)
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use std::ops::Range;
 
 use corering_base::ids::{CommitTs, Epoch, Lsn, ShardId};
 use corering_runtime::BLOCK;
+use corering_runtime::cipher::TRAILER_LEN;
 
 use super::frame;
 use super::le::{fixed_u16, fixed_u32, fixed_u64, is_zero};
@@ -141,6 +142,7 @@ pub fn decode_header(bytes: &[u8]) -> DecodedHeader {
 
 /// Iterates over the frames in bytes that start at `lsn`. Stops at the first incomplete or corrupt
 /// frame.
+#[derive(Clone)]
 pub struct Frames<'a> {
     bytes: &'a [u8],
     at: usize,
@@ -148,11 +150,13 @@ pub struct Frames<'a> {
     /// The epoch that the checksums must match; `None` if all frames were verified before.
     epoch: Option<Epoch>,
     settled: CommitTs,
+    /// Bytes at the end of each payload that are not part of the record.
+    trailer_len: usize,
 }
 
 impl<'a> Frames<'a> {
     pub fn new(bytes: &'a [u8], lsn: Lsn, epoch: Epoch) -> Frames<'a> {
-        Frames { bytes, at: 0, lsn, epoch: Some(epoch), settled: CommitTs::ZERO }
+        Frames { bytes, at: 0, lsn, epoch: Some(epoch), settled: CommitTs::ZERO, trailer_len: 0 }
     }
 
     /// The frames of a batch that passed [`verify_body`].
@@ -163,7 +167,24 @@ impl<'a> Frames<'a> {
 
     /// Frames that were verified before, the first at `lsn`, with their batch's `settled` commit.
     pub fn from_verified_bytes(lsn: Lsn, bytes: &'a [u8], settled: CommitTs) -> Frames<'a> {
-        Frames { bytes, at: 0, lsn, epoch: None, settled }
+        Frames { bytes, at: 0, lsn, epoch: None, settled, trailer_len: 0 }
+    }
+
+    /// Decrypts the remaining frames into `buffer`, where they keep their LSNs. `decrypt` receives
+    /// each LSN, envelope, and the space for its record. The error is the LSN at which it failed.
+    pub fn decrypt(
+        self,
+        buffer: &mut Vec<u8>,
+        mut decrypt: impl FnMut(Lsn, &[u8], &mut [u8]) -> Option<()>,
+    ) -> Result<Frames<'_>, Lsn> {
+        let (first, settled, mut end) = (self.lsn.advance(self.at as u64), self.settled, 0);
+        self.bytes[self.at..].clone_into(buffer);
+        for (lsn, envelope) in self {
+            let len = envelope.len().checked_sub(TRAILER_LEN).ok_or(lsn)?;
+            decrypt(lsn, envelope, &mut buffer[end + frame::FRAME_HEADER_LEN..][..len]).ok_or(lsn)?;
+            end += frame::frame_len(envelope.len());
+        }
+        Ok(Frames { trailer_len: TRAILER_LEN, ..Frames::from_verified_bytes(first, &buffer[..end], settled) })
     }
 
     /// The commit that was settled when their batch was written; zero if unknown.
@@ -193,7 +214,7 @@ impl<'a> Iterator for Frames<'a> {
             None => frame::decode_unverified(bytes)?,
         };
         self.at += frame::frame_len(payload.len());
-        Some((lsn, payload))
+        Some((lsn, &payload[..payload.len() - self.trailer_len]))
     }
 }
 

@@ -8,16 +8,22 @@
 //! `crc` and `len` describe the stored bytes. `codec` is 1 for an LZ4 block and 2 for a Zstandard
 //! frame. `raw len` is the decompressed length, including the header.
 //!
+//! Encryption follows compression and adds 256 to `codec`. The bytes after the header are then an
+//! envelope, whose context is the header from `len` on. An encrypted block cannot be read in place,
+//! so it counts as compressed even if its codec is 256 alone.
+//!
 //! Guards: no byte reaches a decompressor before its checksum is verified, and no header can make a
-//! reader allocate more than [`DECOMPRESSED_MAX`].
+//! reader allocate more than [`DECOMPRESSED_MAX`] or the stored length.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use corering_base::options::Compression;
+use corering_runtime::cipher::{Decryptor, Encryptor, Purpose, TRAILER_LEN};
 
 use super::block::{self, BlockId, BlockRef, HEADER_LEN, LEN};
 use super::damage::Damage;
+use super::encrypted_record::NOT_AUTHENTIC;
 use super::le::u32_at;
 
 const CODEC: Range<usize> = block::FLAGS;
@@ -25,6 +31,7 @@ const DECOMPRESSED_LEN: Range<usize> = block::ZERO;
 
 const LZ4: u32 = 1;
 const ZSTD: u32 = 2;
+const ENCRYPTED: u32 = 256;
 /// The library's own default.
 const ZSTD_LEVEL: i32 = 3;
 
@@ -40,6 +47,17 @@ const SKIPPED_MAX: u32 = 16;
 #[inline]
 pub fn is_compressed(bytes: &[u8]) -> bool {
     u32_at(bytes, CODEC).is_some_and(|codec| codec != 0)
+}
+
+/// Encrypts a finished block, compressed or not, and writes its checksum.
+pub fn encrypt_block(block: &mut Vec<u8>, encryptor: &mut Encryptor) {
+    let (codec, len) = (u32_at(block, CODEC).expect("a block has a header"), block.len() + TRAILER_LEN);
+    block.resize(len, 0);
+    block[LEN].copy_from_slice(&(len as u32).to_le_bytes());
+    block[CODEC].copy_from_slice(&(codec | ENCRYPTED).to_le_bytes());
+    let (header, body) = block.split_at_mut(HEADER_LEN);
+    encryptor.encrypt_in_place(Purpose::Block, &header[LEN.start..], body);
+    block::seal(block);
 }
 
 /// Compresses the blocks of one table.
@@ -109,6 +127,9 @@ impl<'a> CompressedBlock<'a> {
             return Err(Damage::new(LEN.start, format!("block {}: {len} bytes of {}", id.number, bytes.len())));
         };
         block::verify_crc(bytes)?;
+        if codec == ENCRYPTED && bytes.len() >= HEADER_LEN + TRAILER_LEN {
+            return Ok(CompressedBlock { bytes, codec, decompressed_len: bytes.len() - TRAILER_LEN });
+        }
         let decompressed_len = decompressed_len as usize;
         if !(HEADER_LEN..=DECOMPRESSED_MAX).contains(&decompressed_len) {
             return Err(Damage::new(
@@ -120,14 +141,26 @@ impl<'a> CompressedBlock<'a> {
     }
 
     pub fn decompress(&self) -> Result<DecompressedBlock, Damage> {
+        self.decode(None)
+    }
+
+    /// Decrypts and decompresses the block. With a decryptor, a block that is not encrypted is damage.
+    pub fn decode(&self, decryptor: Option<&Decryptor>) -> Result<DecompressedBlock, Damage> {
         let mut bytes: Arc<[u8]> = std::iter::repeat_n(0, self.decompressed_len).collect();
         let (head, body) = Arc::get_mut(&mut bytes).expect("the buffer is not shared yet").split_at_mut(HEADER_LEN);
-        let (own_head, compressed) = self.bytes.split_at(HEADER_LEN);
+        let (own_head, stored) = self.bytes.split_at(HEADER_LEN);
         head.copy_from_slice(own_head);
-        let len = match self.codec {
-            LZ4 => lz4_flex::block::decompress_into(compressed, body).ok(),
-            ZSTD => zstd_safe::decompress(body, compressed).ok(),
-            other => return Err(Damage::new(CODEC.start, format!("unknown codec {other}; a newer version wrote it"))),
+        let (context, not_authentic) = (&own_head[LEN.start..], || Damage::new(HEADER_LEN, NOT_AUTHENTIC));
+        let len = match decryptor {
+            None => decompress_into(self.codec, stored, body)?,
+            Some(decryptor) if self.codec == ENCRYPTED => {
+                decryptor.decrypt_into(Purpose::Block, context, stored, body).ok_or_else(not_authentic)?;
+                Some(body.len())
+            }
+            Some(decryptor) => {
+                let compressed = decryptor.decrypt(Purpose::Block, context, stored).ok_or_else(not_authentic)?;
+                decompress_into(self.codec ^ ENCRYPTED, &compressed, body)?
+            }
         };
         if len != Some(body.len()) || BlockRef::reopen_from_header(&bytes).is_none() {
             return Err(Damage::new(
@@ -136,6 +169,15 @@ impl<'a> CompressedBlock<'a> {
             ));
         }
         Ok(DecompressedBlock(bytes))
+    }
+}
+
+/// Returns the decompressed length, or `None` if the data is invalid.
+fn decompress_into(codec: u32, compressed: &[u8], out: &mut [u8]) -> Result<Option<usize>, Damage> {
+    match codec {
+        LZ4 => Ok(lz4_flex::block::decompress_into(compressed, out).ok()),
+        ZSTD => Ok(zstd_safe::decompress(out, compressed).ok()),
+        other => Err(Damage::new(CODEC.start, format!("unknown codec {other}; a newer version wrote it"))),
     }
 }
 
@@ -166,8 +208,18 @@ impl<'a> VerifiedBlock<'a> {
     /// Verifies the frame and checksum of the block at the start of `bytes`, and decompresses it if
     /// needed.
     pub fn open(bytes: &'a [u8], len: u32, id: BlockId) -> Result<VerifiedBlock<'a>, Damage> {
-        if is_compressed(bytes) {
-            return CompressedBlock::open(bytes, len, id)?.decompress().map(VerifiedBlock::Owned);
+        VerifiedBlock::open_with(bytes, len, id, None)
+    }
+
+    /// Like [`VerifiedBlock::open`], for a table that may be encrypted.
+    pub fn open_with(
+        bytes: &'a [u8],
+        len: u32,
+        id: BlockId,
+        decryptor: Option<&Decryptor>,
+    ) -> Result<VerifiedBlock<'a>, Damage> {
+        if is_compressed(bytes) || decryptor.is_some() {
+            return CompressedBlock::open(bytes, len, id)?.decode(decryptor).map(VerifiedBlock::Owned);
         }
         let block = BlockRef::open(bytes, len, id)?;
         block.verify_crc().map(|()| VerifiedBlock::InPlace(block))

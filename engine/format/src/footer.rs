@@ -18,12 +18,17 @@
 //! `crc` covers all bytes before it. A file consists of the data blocks, the index, the bloom
 //! filter, zero padding, and the footer at the last multiple of 4096. An uncompressed block starts
 //! at a multiple of 4096, after zero padding; a compressed block follows without padding.
+//!
+//! In an encrypted table, `version` is 256 and everything from `flags` up to `crc` is an envelope.
+//! Index and filter are envelopes too, and all envelopes of the table have the footer's salt.
 
 use std::ops::Range;
 
 use corering_base::ids::{CommitTs, Keyspace, ShardId};
+use corering_runtime::cipher::{Cipher, Decryptor, Encryptor, Purpose, TRAILER_LEN};
 
 use super::damage::Damage;
+use super::encrypted_record::{ENCRYPTED_VERSION, NOT_AUTHENTIC};
 use super::le::{u16_at, u32_at, u64_at};
 use super::manifest::{BOUND_LEN_MAX, KeyBound, TableMeta};
 
@@ -55,13 +60,15 @@ const LOWER: Range<usize> = UPPER_KS.end..UPPER_KS.end + BOUND_LEN_MAX;
 const UPPER: Range<usize> = LOWER.end..LOWER.end + BOUND_LEN_MAX;
 const CRC: Range<usize> = FOOTER_LEN - 4..FOOTER_LEN;
 
+const ENVELOPE: Range<usize> = VERSION.end..CRC.start;
+
 pub const FOOTER_LEN: usize = 4096;
 pub const MAGIC_BYTES: [u8; 8] = *b"CRTABLE\n";
 /// The layout's version, raised when an older program could not read the table.
 pub const TABLE_VERSION: u32 = 1;
 
 const _: () = assert!(LOWER.start == 144);
-const _: () = assert!(UPPER.end <= CRC.start);
+const _: () = assert!(UPPER.end + TRAILER_LEN <= CRC.start);
 
 /// A decoded footer.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -84,14 +91,43 @@ pub enum FooterFault {
     Version(u32),
 }
 
+/// Writes the fields that are never encrypted.
+fn finish(out: &mut [u8; FOOTER_LEN], version: u32) {
+    out[MAGIC].copy_from_slice(&MAGIC_BYTES);
+    out[VERSION].copy_from_slice(&version.to_le_bytes());
+    let crc = crc32fast::hash(&out[..CRC.start]);
+    out[CRC].copy_from_slice(&crc.to_le_bytes());
+}
+
 impl Footer {
+    pub fn encrypt(&self, encryptor: &mut Encryptor) -> [u8; FOOTER_LEN] {
+        let mut out = self.encode();
+        encryptor.encrypt_in_place(Purpose::Footer, &[], &mut out[ENVELOPE]);
+        finish(&mut out, ENCRYPTED_VERSION);
+        out
+    }
+
+    /// Like [`Footer::decode`], for an encrypted table. Also returns the table's decryptor.
+    pub fn decrypt(bytes: &[u8], file_len: u64, cipher: &Cipher) -> Result<(Footer, Decryptor), FooterFault> {
+        let not_authentic = || FooterFault::Damaged(Damage::new(0, NOT_AUTHENTIC));
+        match Footer::decode(bytes, file_len) {
+            Err(FooterFault::Version(ENCRYPTED_VERSION)) => {}
+            Err(fault) => return Err(fault),
+            Ok(_) => return Err(not_authentic()),
+        }
+        let (envelope, mut plain) = (&bytes[ENVELOPE], [0; FOOTER_LEN]);
+        let decryptor = cipher.decryptor(envelope).ok_or_else(not_authentic)?;
+        let fields = &mut plain[ENVELOPE.start..ENVELOPE.end - TRAILER_LEN];
+        decryptor.decrypt_into(Purpose::Footer, &[], envelope, fields).ok_or_else(not_authentic)?;
+        finish(&mut plain, TABLE_VERSION);
+        Ok((Footer::decode(&plain, file_len)?, decryptor))
+    }
+
     pub fn encode(&self) -> [u8; FOOTER_LEN] {
         let mut out = [0; FOOTER_LEN];
         let meta = &self.meta;
         let mut put =
             |range: Range<usize>, bytes: &[u8]| out[range.start..range.start + bytes.len()].copy_from_slice(bytes);
-        put(MAGIC, &MAGIC_BYTES);
-        put(VERSION, &TABLE_VERSION.to_le_bytes());
         put(SHARD, &self.shard.0.to_le_bytes());
         put(BLOCKS, &self.blocks.to_le_bytes());
         for (range, number) in [
@@ -119,8 +155,7 @@ impl Footer {
             put(keyspace, &bound.keyspace.0.to_le_bytes());
             put(at, bound.prefix());
         }
-        let crc = crc32fast::hash(&out[..CRC.start]);
-        out[CRC].copy_from_slice(&crc.to_le_bytes());
+        finish(&mut out, TABLE_VERSION);
         out
     }
 

@@ -10,7 +10,8 @@
 //!  | magic | crc | kind | len | payload …
 //! ```
 //!
-//! `crc` covers the bytes after it, including the payload.
+//! `crc` covers the bytes after it, including the payload. In the archive of an encrypted database,
+//! the payload of a records frame is an envelope, whose context is its offset and its file's name.
 //!
 //! | kind | payload |
 //! |---|---|
@@ -18,11 +19,15 @@
 //! | 2, records | records of one shard, in order: each as its length (u32) and the record (`record.rs`) |
 //! | 3, seal | the commit up to which the file is complete (u64); its time in Unix ms (u64); the ring version (u64); for each shard, the LSN from which to read its log next (u64). A heartbeat repeats the previous seal's commit and omits the LSNs |
 
+use std::borrow::Cow;
 use std::ops::Range;
+use std::path::Path;
 
 use corering_base::ids::{CommitTs, Lsn};
+use corering_runtime::cipher::{Cipher, Purpose};
 
 use super::damage::Damage;
+use super::encrypted_record::NOT_AUTHENTIC;
 use super::le::{Reader, fixed_u32, fixed_u64, u64_at};
 
 const MAGIC: Range<usize> = 0..4;
@@ -176,6 +181,34 @@ pub fn decode(frame: &[u8]) -> Result<ArchiveFrame<'_>, Damage> {
             Ok(ArchiveFrame::Seal(Seal { upto, wall_ms, ring_version, next: numbers.map(Lsn).collect() }))
         }
         kind => Err(Damage::new(KIND.start, format!("a frame of the unknown kind {kind}; a newer version wrote it"))),
+    }
+}
+
+fn context(name: &Path, offset: u64) -> Vec<u8> {
+    [&offset.to_le_bytes(), name.as_os_str().as_encoded_bytes()].concat()
+}
+
+/// Returns the bytes to store for a frame at `offset` in the file `name`.
+pub fn encrypt_frame<'a>(cipher: Option<&Cipher>, name: &Path, offset: u64, frame: &'a [u8]) -> Cow<'a, [u8]> {
+    let Some(cipher) = cipher.filter(|_| fixed_u32(frame, KIND) == RECORDS) else { return frame.into() };
+    let (header, records) = frame.split_at(ARCHIVE_HEADER_LEN);
+    let envelope = cipher.encryptor().encrypt(Purpose::ArchiveFrame, &context(name, offset), records);
+    finish([header, &envelope].concat(), RECORDS).into()
+}
+
+impl<'a> Records<'a> {
+    /// Reverses [`encrypt_frame`]. With a cipher, the returned records are in `buffer`.
+    pub fn decrypt(
+        self,
+        cipher: Option<&Cipher>,
+        name: &Path,
+        offset: u64,
+        buffer: &'a mut Vec<u8>,
+    ) -> Result<Records<'a>, Damage> {
+        let Some(cipher) = cipher else { return Ok(self) };
+        let records = cipher.decrypt(Purpose::ArchiveFrame, &context(name, offset), self.0);
+        *buffer = records.ok_or_else(|| Damage::new(0, NOT_AUTHENTIC))?;
+        Ok(Records(buffer))
     }
 }
 

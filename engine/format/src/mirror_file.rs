@@ -10,8 +10,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
+use corering_base::layout::KEYRING_FILE;
+use corering_runtime::cipher::Cipher;
 use corering_runtime::{File, Fs, OpenMode};
 
+use crate::encrypted_record;
 use crate::mirror::{COPY_LEN, DecodedCopy, MIRROR_PAYLOAD_MAX, MirrorState, decode, encode, reconcile};
 
 /// Bytes initially allocated for each copy, enough for a manifest of about a hundred tables. The
@@ -24,9 +27,27 @@ pub struct MirrorFile {
     sequence: u64,
     /// The whole file is known to be allocated.
     is_allocated: bool,
+    /// The path in the directory tree, to which an encrypted record is bound.
+    name: PathBuf,
+    cipher: Option<Cipher>,
+}
+
+/// The keyring holds the cipher's key, and has its own encryption.
+fn cipher_of<'a>(fs: &'a Arc<dyn Fs>, path: &Path) -> Option<&'a Cipher> {
+    fs.cipher().filter(|_| path != Path::new(KEYRING_FILE))
 }
 
 impl MirrorFile {
+    fn new(fs: &Arc<dyn Fs>, path: &Path, file: Arc<dyn File>) -> MirrorFile {
+        let (name, cipher) = (path.to_path_buf(), cipher_of(fs, path).cloned());
+        MirrorFile { file, path: fs.root().join(path), sequence: 0, is_allocated: false, name, cipher }
+    }
+
+    /// Returns the record in the payload of one of the [copies](MirrorFile::copies).
+    pub fn record_of(fs: &Arc<dyn Fs>, path: &Path, payload: Vec<u8>) -> Result<Vec<u8>> {
+        encrypted_record::decode(cipher_of(fs, path), &fs.root(), path, payload)
+    }
+
     /// Creates the file and syncs its directory. The record is `NeverWritten` until the first save.
     pub fn create(fs: &Arc<dyn Fs>, path: &Path) -> Result<MirrorFile> {
         let full_path = fs.root().join(path);
@@ -37,7 +58,7 @@ impl MirrorFile {
         file.sync_data_blocking().map_err(|e| Error::io("sync", &full_path, e))?;
         let parent = path.parent().unwrap_or(Path::new(""));
         fs.sync_dir(parent).map_err(|e| Error::io("sync directory of", &full_path, e))?;
-        Ok(MirrorFile { file, path: full_path, sequence: 0, is_allocated: false })
+        Ok(MirrorFile::new(fs, path, file))
     }
 
     /// Reads both copies without changing anything.
@@ -53,7 +74,7 @@ impl MirrorFile {
         let file = fs.open(path, OpenMode::Read).map_err(|e| Error::io("open", &full_path, e))?;
         match read_both(&file, &full_path)? {
             MirrorState::NeverWritten => Ok(None),
-            MirrorState::Valid { payload, .. } => Ok(Some(payload)),
+            MirrorState::Valid { payload, .. } => MirrorFile::record_of(fs, path, payload).map(Some),
             MirrorState::Unreadable => Err(unreadable(&full_path)),
         }
     }
@@ -63,21 +84,22 @@ impl MirrorFile {
         let full_path = fs.root().join(path);
         let file = fs.open(path, OpenMode::ReadWrite).map_err(|e| Error::io("open", &full_path, e))?;
         let state = read_both(&file, &full_path)?;
-        let mut mirror = MirrorFile { file, path: full_path, sequence: 0, is_allocated: false };
+        let mut mirror = MirrorFile::new(fs, path, file);
         match state {
             MirrorState::NeverWritten => Ok((mirror, None)),
             MirrorState::Unreadable => Err(unreadable(&mirror.path)),
             MirrorState::Valid { sequence, payload, repair } => {
+                let record = MirrorFile::record_of(fs, path, payload.clone())?;
                 mirror.sequence = sequence;
                 if repair {
                     tracing::warn!(path = %mirror.path.display(), "one copy of the record is torn or damaged; rewriting it from the other");
-                    mirror.save(&payload)?;
+                    mirror.save(&record)?;
                 } else {
                     // A save whose last sync failed leaves a second copy that is readable but not
                     // durable.
                     mirror.write_copy(COPY_LEN as u64, &encode(sequence, &payload))?;
                 }
-                Ok((mirror, Some(payload)))
+                Ok((mirror, Some(record)))
             }
         }
     }
@@ -94,7 +116,8 @@ impl MirrorFile {
     }
 
     /// Replaces the record. After an error, a later load finds either the old or the new record.
-    pub fn save(&mut self, payload: &[u8]) -> Result<()> {
+    pub fn save(&mut self, record: &[u8]) -> Result<()> {
+        let payload = &*encrypted_record::encode(self.cipher.as_ref(), &self.name, record);
         if payload.len() > MIRROR_PAYLOAD_MAX {
             return Err(Error::invalid(format!(
                 "{}: the record has {} bytes; at most {MIRROR_PAYLOAD_MAX} are allowed",

@@ -154,6 +154,8 @@ pub enum BadRecord {
     /// A part of a cross-shard commit does not list several shards in ascending order.
     Shards,
     TrailingBytes,
+    /// An encrypted record does not decrypt.
+    NotAuthentic,
 }
 
 impl std::fmt::Display for BadRecord {
@@ -168,6 +170,7 @@ impl std::fmt::Display for BadRecord {
                 f.write_str("a record sets bytes that this version does not know; a newer version wrote it")
             }
             BadRecord::Shards => f.write_str("a record does not list the shards of its commit in ascending order"),
+            BadRecord::NotAuthentic => f.write_str(super::encrypted_record::NOT_AUTHENTIC),
             BadRecord::TrailingBytes => f.write_str("a record has trailing bytes after its last operation"),
         }
     }

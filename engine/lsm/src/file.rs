@@ -16,9 +16,12 @@ use corering_format::bloom;
 use corering_format::bloom::BloomRef;
 use corering_format::compressed::{CompressedBlock, DecompressedBlock, VerifiedBlock, is_compressed};
 use corering_format::damage::Damage;
+use corering_format::encrypted_record::NOT_AUTHENTIC;
 use corering_format::footer::{FOOTER_LEN, Footer, FooterFault, TABLE_VERSION};
+use corering_format::lost_keys::LostKeys;
 use corering_format::manifest::TableMeta;
 use corering_format::table_index::{BlockHandle, IndexEntry, IndexRef};
+use corering_runtime::cipher::{Cipher, Decryptor, Purpose, TRAILER_LEN};
 
 use super::block_cache::BlockCache;
 use super::fence::Fences;
@@ -68,6 +71,8 @@ pub struct TableFile {
     path: PathBuf,
     pub(super) map: Mapping,
     footer: Footer,
+    sections: Sections,
+    decryptor: Option<Box<Decryptor>>,
     pub(super) fences: Fences,
     /// One bit per block, set once its checksum is verified.
     checked: Box<[AtomicU64]>,
@@ -79,18 +84,62 @@ pub struct TableFile {
     pub(super) hit_streak: AtomicU8,
 }
 
+/// A table's index and bloom filter: in its mapping, or decrypted in memory.
+pub(super) struct Sections {
+    bytes: Mapping,
+    index: Range<u64>,
+    bloom: Range<u64>,
+}
+
+impl Sections {
+    fn read(map: &Mapping, path: &Path, footer: &Footer, decryptor: Option<&Decryptor>) -> Result<Sections> {
+        let stored = Sections { bytes: Arc::clone(map), index: footer.index.clone(), bloom: footer.bloom.clone() };
+        let Some(decryptor) = decryptor else { return Ok(stored) };
+        let decrypt = |purpose, range: &Range<u64>| {
+            let plain = decryptor.decrypt(purpose, &[], stored.get(range));
+            plain.ok_or_else(|| Error::corrupt(path, range.start, NOT_AUTHENTIC))
+        };
+        let (index, bloom) = (decrypt(Purpose::Index, &stored.index)?, decrypt(Purpose::Filter, &stored.bloom)?);
+        let (middle, end) = (index.len() as u64, (index.len() + bloom.len()) as u64);
+        Ok(Sections { bytes: Arc::new([index, bloom].concat()), index: 0..middle, bloom: middle..end })
+    }
+
+    /// Empty if the mapping has become shorter.
+    #[inline]
+    fn get(&self, range: &Range<u64>) -> &[u8] {
+        self.bytes.get(range.start as usize..range.end as usize).unwrap_or_default()
+    }
+
+    #[inline]
+    pub fn index(&self) -> &[u8] {
+        self.get(&self.index)
+    }
+
+    #[inline]
+    pub fn bloom(&self) -> &[u8] {
+        self.get(&self.bloom)
+    }
+}
+
 impl Table {
     /// Maps the table and verifies everything except its data blocks. Reads the index and bloom
     /// filter, about 2% of the file.
     pub fn open(file: &dyn File, expected: TableIdentity) -> Result<Table> {
+        Table::open_with(file, expected, None)
+    }
+
+    /// Like [`Table::open`], with the cipher of the table's directory.
+    pub fn open_with(file: &dyn File, expected: TableIdentity, cipher: Option<&Cipher>) -> Result<Table> {
         let path = file.path().to_path_buf();
         let map = file.map().map_err(|error| Error::io("map", &path, error))?;
         map.fetch(map.len().saturating_sub(FOOTER_LEN)..map.len());
-        let footer = read_footer(&map, &path, expected)?;
+        let (footer, decryptor) = read_footer(&map, &path, expected, cipher)?;
         map.fetch_ahead(footer.index.start.min(footer.bloom.start) as usize..map.len());
         let blocks = footer.blocks as usize;
         let bitmap = || (0..blocks.div_ceil(64)).map(|_| AtomicU64::new(0)).collect();
         let file = TableFile {
+            sections: Sections::read(&map, &path, &footer, decryptor.as_ref())?,
+            decryptor: decryptor.map(Box::new),
             path,
             map,
             footer,
@@ -103,10 +152,9 @@ impl Table {
         let mut table = Table { file: Arc::new(file), cache: BlockCache::new(0) };
         let TableIdentity { db_id, id, .. } = expected;
         let footer_ref = &table.footer;
-        let index = IndexRef::open(table.section(&footer_ref.index), db_id, id)
-            .map_err(|e| table.damaged(footer_ref.index.start, e))?;
-        BloomRef::open(table.section(&footer_ref.bloom), db_id, id)
-            .map_err(|e| table.damaged(footer_ref.bloom.start, e))?;
+        let index =
+            IndexRef::open(table.sections.index(), db_id, id).map_err(|e| table.damaged(footer_ref.index.start, e))?;
+        BloomRef::open(table.sections.bloom(), db_id, id).map_err(|e| table.damaged(footer_ref.bloom.start, e))?;
         if index.count() != blocks || blocks == 0 {
             let what = format!("the index has {} blocks, the footer {blocks}", index.count());
             return Err(Error::corrupt(&table.path, footer_ref.index.start, what));
@@ -176,9 +224,15 @@ impl Table {
         &self.map
     }
 
-    /// A section that the footer locates; empty if the mapping has become shorter.
-    fn section(&self, range: &Range<u64>) -> &[u8] {
-        self.map.get(range.start as usize..range.end as usize).unwrap_or_default()
+    pub(super) fn reread_sections(&self) -> Result<Sections> {
+        Sections::read(&self.map, &self.path, &self.footer, self.decryptor.as_deref())
+    }
+
+    /// What a gap table records about its keys.
+    pub(super) fn recorded_lost_keys(&self) -> Option<LostKeys> {
+        let Some(decryptor) = &self.decryptor else { return LostKeys::decode(&self.map) };
+        let envelope = self.map.get(..self.fences.block_handle(0)?.len as usize + TRAILER_LEN)?;
+        LostKeys::decode(&decryptor.decrypt(Purpose::LostKeys, &[], envelope)?)
     }
 
     pub(super) fn damaged(&self, base: u64, damage: Damage) -> Error {
@@ -186,7 +240,7 @@ impl Table {
     }
 
     pub(super) fn index(&self) -> Result<IndexRef<'_>> {
-        let section = self.section(&self.footer.index);
+        let section = self.sections.index();
         IndexRef::reopen(section)
             .ok_or_else(|| self.damaged(self.footer.index.start, Damage::new(0, "the index is missing")))
     }
@@ -246,7 +300,12 @@ impl Table {
     /// Rereads and verifies a block from the file, ignoring earlier results.
     pub(super) fn reread_block(&self, handle: BlockHandle, number: usize) -> Result<VerifiedBlock<'_>> {
         self.fetch(handle, number);
-        let opened = VerifiedBlock::open(self.stored_bytes(handle), handle.len, self.block_id(number));
+        let opened = VerifiedBlock::open_with(
+            self.stored_bytes(handle),
+            handle.len,
+            self.block_id(number),
+            self.decryptor.as_deref(),
+        );
         opened.map_err(|damage| self.record_damage(number, self.damaged(handle.at, damage)))
     }
 
@@ -276,13 +335,13 @@ impl Table {
         if self.is_gap() { 1 } else { self.damaged.iter().map(count).sum() }
     }
 
-    /// Loads a block's bytes into memory. Returns whether the block is compressed.
+    /// Loads a block's bytes into memory. Returns whether it must be decompressed or decrypted.
     #[inline(always)]
     fn fetch(&self, handle: BlockHandle, number: usize) -> bool {
         if !self.is_checked(number) || self.map.is_short_of_memory() {
             self.map.fetch(byte_range(handle));
         }
-        is_compressed(self.stored_bytes(handle))
+        is_compressed(self.stored_bytes(handle)) || self.decryptor.is_some()
     }
 
     #[inline(always)]
@@ -297,7 +356,7 @@ impl Table {
     #[inline(never)]
     fn decompress(&self, handle: BlockHandle, number: usize) -> Result<DecompressedBlock> {
         let decompressed = CompressedBlock::open(self.stored_bytes(handle), handle.len, self.block_id(number))
-            .and_then(|block| block.decompress());
+            .and_then(|block| block.decode(self.decryptor.as_deref()));
         let decompressed =
             decompressed.map_err(|damage| self.record_damage(number, self.damaged(handle.at, damage)))?;
         self.set_checked(number);
@@ -420,7 +479,7 @@ impl Table {
     }
 
     pub(super) fn filter(&self) -> BloomRef<'_> {
-        BloomRef::reopen(self.section(&self.footer.bloom))
+        BloomRef::reopen(self.sections.bloom())
     }
 
     pub(super) fn may_hold(&self, hash: u64) -> bool {
@@ -517,12 +576,22 @@ pub enum ReadPurpose {
     Background,
 }
 
-fn read_footer(map: &[u8], path: &Path, expected: TableIdentity) -> Result<Footer> {
+fn read_footer(
+    map: &[u8],
+    path: &Path,
+    expected: TableIdentity,
+    cipher: Option<&Cipher>,
+) -> Result<(Footer, Option<Decryptor>)> {
     let Some(at) = map.len().checked_sub(FOOTER_LEN) else {
         return Err(Error::corrupt(path, 0, format!("the table is too short: {} bytes", map.len())));
     };
-    let footer = match Footer::decode(&map[at..], map.len() as u64) {
-        Ok(footer) => footer,
+    let (bytes, file_len) = (&map[at..], map.len() as u64);
+    let decoded = match cipher {
+        Some(cipher) => Footer::decrypt(bytes, file_len, cipher).map(|(footer, decryptor)| (footer, Some(decryptor))),
+        None => Footer::decode(bytes, file_len).map(|footer| (footer, None)),
+    };
+    let (footer, decryptor) = match decoded {
+        Ok(decoded) => decoded,
         Err(FooterFault::Damaged(damage)) => return Err(damage.in_file(path, at as u64)),
         Err(FooterFault::Version(version)) => {
             let what = format!("the table has format version {version}; this program reads {TABLE_VERSION}");
@@ -537,5 +606,5 @@ fn read_footer(map: &[u8], path: &Path, expected: TableIdentity) -> Result<Foote
         );
         return Err(Error::corrupt(path, at as u64, what));
     }
-    Ok(footer)
+    Ok((footer, decryptor))
 }

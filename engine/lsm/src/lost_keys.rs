@@ -24,7 +24,7 @@ const YIELD_KEYS: u64 = 256;
 /// completely.
 pub(super) async fn lost_keys_of(executor: &dyn Executor, table: &Arc<Table>) -> Result<Option<LostKeys>> {
     if table.is_gap() {
-        return Ok(LostKeys::decode(table.map()));
+        return Ok(table.recorded_lost_keys());
     }
     let mut lost = LostKeys { count: table.meta().keys, bits: table.filter().groups().to_vec() };
     let mut cursor = Source::Run(Run::new(vec![Arc::clone(table)])).cursor()?;
@@ -76,7 +76,7 @@ pub async fn close_gaps(
 async fn is_rewritten(executor: &dyn Executor, run: &Run, group: &[Arc<Table>], up_to: CommitTs) -> Result<bool> {
     let mut lost = LostKeys { count: 0, bits: Vec::new() };
     for table in group {
-        let Some(recorded) = LostKeys::decode(table.map()) else { return Ok(false) };
+        let Some(recorded) = table.recorded_lost_keys() else { return Ok(false) };
         lost.count = lost.count.max(recorded.count);
         lost.bits.resize(recorded.bits.len(), 0);
         lost.bits.iter_mut().zip(recorded.bits).for_each(|(bits, more)| *bits |= more);

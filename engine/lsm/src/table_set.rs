@@ -157,7 +157,7 @@ pub fn open_table(fs: &dyn Fs, dir: &Path, db_id: u64, shard: ShardId, meta: &Ta
         }
         Err(error) => return Err(Error::io("open", shown, error)),
     };
-    let table = Table::open(&*file, TableIdentity { db_id, shard, id: meta.id })?;
+    let table = Table::open_with(&*file, TableIdentity { db_id, shard, id: meta.id }, fs.cipher())?;
     if table.meta() != meta {
         let what = format!("the table is {:?}, the manifest says {meta:?}", table.meta());
         return Err(Error::corrupt(shown, 0, what));

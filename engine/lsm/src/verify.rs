@@ -38,11 +38,10 @@ impl Table {
         }
         let footer = self.footer();
         let meta = self.meta();
-        let map = self.map();
-        let part = |range: &std::ops::Range<u64>| map.get(range.start as usize..range.end as usize).unwrap_or_default();
-        let index = IndexRef::open(part(&footer.index), footer.db_id, meta.id)
+        let sections = self.reread_sections()?;
+        let index = IndexRef::open(sections.index(), footer.db_id, meta.id)
             .map_err(|error| self.damaged(footer.index.start, error))?;
-        let bloom = BloomRef::open(part(&footer.bloom), footer.db_id, meta.id)
+        let bloom = BloomRef::open(sections.bloom(), footer.db_id, meta.id)
             .map_err(|error| self.damaged(footer.bloom.start, error))?;
         let mut totals = EntryTotals {
             entries: 0,

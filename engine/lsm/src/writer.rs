@@ -14,12 +14,13 @@ use corering_base::options::Compression;
 use corering_format::block::{BlockBuilder, BlockId, EntryRef, HEADER_LEN, Op, large_block_head, seal};
 use corering_format::bloom;
 use corering_format::bloom::BloomBuilder;
-use corering_format::compressed::BlockCompressor;
+use corering_format::compressed::{BlockCompressor, encrypt_block};
 use corering_format::footer::{FOOTER_LEN, Footer};
 use corering_format::manifest::{KeyBound, TableMeta};
 use corering_format::range_tombstone::RANGE_TOMBSTONES;
 use corering_format::table_index::{BlockHandle, IndexBuilder};
-use corering_runtime::{BLOCK, Executor, Fs, OpenMode};
+use corering_runtime::cipher::{Cipher, Encryptor, Purpose, TRAILER_LEN};
+use corering_runtime::{BLOCK, Executor, Fs, OpenMode, off_core};
 
 pub use super::buffered_writer::WriteBuffers;
 use super::buffered_writer::{BufferedWriter, WRITE_LEN};
@@ -54,6 +55,9 @@ pub struct TableWriter {
     ring_version: u64,
     block: BlockBuilder,
     compressor: BlockCompressor,
+    encryptor: Option<Encryptor>,
+    /// The buffer in which blocks are encrypted.
+    encrypted: Vec<u8>,
     /// The size that the finished blocks would have without compression.
     uncompressed_bytes: u64,
     index: IndexBuilder,
@@ -96,6 +100,8 @@ impl TableWriter {
             ring_version,
             block: BlockBuilder::new(),
             compressor: BlockCompressor::new(compression),
+            encryptor: fs.cipher().map(Cipher::encryptor),
+            encrypted: Vec::new(),
             uncompressed_bytes: 0,
             index: IndexBuilder::default(),
             upper: None,
@@ -201,10 +207,15 @@ impl TableWriter {
         let id = self.next_block();
         let uncompressed = self.block.finish_unsealed(id);
         self.uncompressed_bytes += uncompressed.len().next_multiple_of(BLOCK) as u64;
-        let bytes = match self.compressor.compress_block(uncompressed) {
-            Some(compressed) => compressed,
+        let bytes = match (self.compressor.compress_block(uncompressed), &mut self.encryptor) {
+            (compressed, Some(encryptor)) => {
+                compressed.unwrap_or(uncompressed).clone_into(&mut self.encrypted);
+                encrypt_block(&mut self.encrypted, encryptor);
+                &self.encrypted[..]
+            }
+            (Some(compressed), None) => compressed,
             // An uncompressed block is read in place, so align it to span as few pages as possible.
-            None => {
+            (None, None) => {
                 seal(uncompressed);
                 self.out.pad().await?;
                 uncompressed
@@ -218,7 +229,31 @@ impl TableWriter {
         Ok(())
     }
 
+    async fn add_large_encrypted(&mut self, entry: &EntryRef<'_>, value: &[u8]) -> Result<()> {
+        let mut block = large_block_head(self.next_block(), entry, self.last_hash(), |_| ());
+        block.reserve_exact(value.len() + TRAILER_LEN);
+        for piece in value.chunks(WRITE_LEN) {
+            block.extend_from_slice(piece);
+            self.out.executor.yield_now().await;
+        }
+        let mut encryptor = self.encryptor.take().expect("the table is encrypted");
+        let encrypt = move || {
+            encrypt_block(&mut block, &mut encryptor);
+            (block, encryptor)
+        };
+        let (block, encryptor) = off_core(&*self.out.executor, encrypt).await;
+        self.encryptor = Some(encryptor);
+        let at = self.out.position();
+        self.out.append(&block).await?;
+        self.uncompressed_bytes += block.len().next_multiple_of(BLOCK) as u64;
+        self.upper = Some(Self::index_block(&mut self.index, at, block.len(), entry));
+        Ok(())
+    }
+
     async fn add_large(&mut self, entry: &EntryRef<'_>, value: &[u8]) -> Result<()> {
+        if self.encryptor.is_some() {
+            return self.add_large_encrypted(entry, value).await;
+        }
         // The checksum precedes the value, so compute it first, yielding between pieces.
         let mut crc = crc32fast::Hasher::new();
         for piece in value.chunks(WRITE_LEN) {
@@ -264,13 +299,26 @@ impl TableWriter {
             lower: totals.lower.expect("a table has an entry"),
             upper: self.upper.expect("a table has an entry"),
         };
-        finish(self.out, self.identity, index, bloom, meta).await
+        finish(self.out, self.encryptor, self.identity, index, bloom, meta).await
+    }
+}
+
+async fn append_section(
+    out: &mut BufferedWriter,
+    encryptor: &mut Option<Encryptor>,
+    purpose: Purpose,
+    bytes: &[u8],
+) -> Result<()> {
+    match encryptor {
+        Some(encryptor) => out.append(&encryptor.encrypt(purpose, &[], bytes)).await,
+        None => out.append(bytes).await,
     }
 }
 
 /// Writes the sections after the data blocks, and syncs the file. `meta` lacks the file's length.
 async fn finish(
     mut out: BufferedWriter,
+    mut encryptor: Option<Encryptor>,
     identity: TableIdentity,
     index: IndexBuilder,
     bloom: BloomBuilder,
@@ -280,14 +328,14 @@ async fn finish(
     out.pad().await?;
     let data_len = out.position();
     let blocks = index.count() as u32;
-    out.append(&index.finish(db_id, id)).await?;
+    append_section(&mut out, &mut encryptor, Purpose::Index, &index.finish(db_id, id)).await?;
     let bloom_at = out.position();
-    out.append(&bloom.finish()).await?;
+    append_section(&mut out, &mut encryptor, Purpose::Filter, &bloom.finish()).await?;
     let bloom_end = out.position();
     out.pad().await?;
     let meta = TableMeta { bytes: out.position() + FOOTER_LEN as u64, ..meta };
     let footer = Footer { db_id, shard, blocks, data_len, index: data_len..bloom_at, bloom: bloom_at..bloom_end, meta };
-    out.append(&footer.encode()).await?;
+    out.append(&encryptor.as_mut().map_or_else(|| footer.encode(), |encryptor| footer.encrypt(encryptor))).await?;
     Ok((footer.meta, out.finish().await?))
 }
 
@@ -303,6 +351,7 @@ pub(super) async fn write_parts(
     let path = dir.join(file_name(identity.id));
     let file = fs.open(&path, OpenMode::CreateNewDirect).map_err(|error| Error::io("create", &path, error))?;
     let mut out = BufferedWriter::new(executor, file, WriteBuffers::default());
-    out.append(block).await?;
-    Ok(finish(out, identity, index, bloom, meta).await?.0)
+    let mut encryptor = fs.cipher().map(Cipher::encryptor);
+    append_section(&mut out, &mut encryptor, Purpose::LostKeys, block).await?;
+    Ok(finish(out, encryptor, identity, index, bloom, meta).await?.0)
 }

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
+use corering_runtime::cipher::Cipher;
 use corering_runtime::{AlignedBuf, Executor, File, IoBuf, IoOp, short_read_error};
 
 use super::{LogId, LogIndex};
@@ -22,6 +23,7 @@ const SPAN_LEN_MAX: usize = 1 << 20;
 #[derive(Clone)]
 pub struct BatchSpan {
     file: Arc<dyn File>,
+    cipher: Option<Cipher>,
     pub segment: u64,
     offset: u64,
     len: usize,
@@ -32,17 +34,24 @@ pub struct BatchSpan {
 
 /// Spans in log order, without gaps.
 #[derive(Default)]
-pub struct EntryIndex(VecDeque<BatchSpan>);
+pub struct EntryIndex {
+    spans: VecDeque<BatchSpan>,
+    cipher: Option<Cipher>,
+}
 
 impl EntryIndex {
+    pub fn new(cipher: Option<Cipher>) -> EntryIndex {
+        EntryIndex { spans: VecDeque::new(), cipher }
+    }
+
     /// Records that this batch is durable at `offset`, in `len` bytes.
     pub fn record_batch(&mut self, file: &Arc<dyn File>, offset: u64, len: usize, batch: &LogBatch) {
         let LogBatch { segment, prev, .. } = *batch;
         let last = LogIndex(prev.index.0 + batch.entries.len() as u64);
-        while self.0.back().is_some_and(|span| span.prev.index >= prev.index) {
-            self.0.pop_back();
+        while self.spans.back().is_some_and(|span| span.prev.index >= prev.index) {
+            self.spans.pop_back();
         }
-        if let Some(span) = self.0.back_mut() {
+        if let Some(span) = self.spans.back_mut() {
             let is_contiguous = span.segment == segment && span.offset + span.len as u64 == offset;
             if is_contiguous && span.len + len <= SPAN_LEN_MAX {
                 (span.len, span.last) = (span.len + len, last);
@@ -50,24 +59,32 @@ impl EntryIndex {
             }
             span.last = prev.index;
         }
-        self.0.push_back(BatchSpan { file: Arc::clone(file), segment, offset, len, prev, last });
+        self.spans.push_back(BatchSpan {
+            file: Arc::clone(file),
+            cipher: self.cipher.clone(),
+            segment,
+            offset,
+            len,
+            prev,
+            last,
+        });
     }
 
     /// Forgets this segment and all earlier ones.
     pub fn remove_segments_through(&mut self, segment: u64) {
-        let removed = self.0.partition_point(|span| span.segment <= segment);
-        self.0.drain(..removed);
+        let removed = self.spans.partition_point(|span| span.segment <= segment);
+        self.spans.drain(..removed);
     }
 
     /// All entries after this index are indexed.
     pub fn starts_after(&self) -> Option<LogIndex> {
-        self.0.front().map(|span| span.prev.index)
+        self.spans.front().map(|span| span.prev.index)
     }
 
     /// The span that contains the entry after `after`.
     pub fn span_after(&self, after: LogIndex) -> Option<BatchSpan> {
-        let at = self.0.partition_point(|span| span.last <= after);
-        self.0.get(at).filter(|span| span.prev.index <= after).cloned()
+        let at = self.spans.partition_point(|span| span.last <= after);
+        self.spans.get(at).filter(|span| span.prev.index <= after).cloned()
     }
 }
 
@@ -90,8 +107,9 @@ impl BatchSpan {
         };
         let (mut log, mut at) = (RaftLog::starting_after(self.prev), 0);
         while at < self.len {
-            let (batch, len) =
-                LogBatch::decode(&bytes[at..], self.segment).and_then(|found| found.ok()).ok_or_else(|| damaged(at))?;
+            let (batch, len) = LogBatch::decode_with(&bytes[at..], self.segment, self.cipher.as_ref())
+                .and_then(|found| found.ok())
+                .ok_or_else(|| damaged(at))?;
             if !log.replace_after(batch.prev, batch.entries) {
                 return Err(damaged(at));
             }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::layout::{is_old_segment, is_unfinished_segment, parse_segment_name};
+use corering_runtime::cipher::Cipher;
 use corering_runtime::{AlignedBuf, BLOCK, File, OpenMode};
 use corering_wal::segments::SegmentDir;
 
@@ -60,7 +61,7 @@ pub fn list_segments(dir: &SegmentDir, record: &MemberRecord) -> Result<SegmentL
                     "the segment belongs to the Raft log of another replica",
                 ));
             }
-            None if record.extent.is_none() && has_batch(&read_all(&file)?, BLOCK, sequence, 0) => {
+            None if record.extent.is_none() && has_batch(&read_all(&file)?, BLOCK, sequence, 0, dir.fs.cipher()) => {
                 return Err(Error::corrupt(dir.full_path(&path), 0, BAD_HEADER));
             }
             None => listing.unused.push(path),
@@ -99,8 +100,9 @@ fn read_all(file: &Arc<dyn File>) -> Result<AlignedBuf> {
 }
 
 /// Whether a valid batch of this segment with a number above `after` starts at `from` or later.
-fn has_batch(bytes: &[u8], from: usize, segment: u64, after: u64) -> bool {
-    let mut found = (from..bytes.len()).step_by(BLOCK).filter_map(|at| LogBatch::decode(&bytes[at..], segment)?.ok());
+fn has_batch(bytes: &[u8], from: usize, segment: u64, after: u64, cipher: Option<&Cipher>) -> bool {
+    let mut found =
+        (from..bytes.len()).step_by(BLOCK).filter_map(|at| LogBatch::decode_with(&bytes[at..], segment, cipher)?.ok());
     found.any(|(batch, _)| batch.number > after)
 }
 
@@ -113,9 +115,14 @@ pub struct Replay {
     /// The offset after the last valid batch of the last segment.
     pub end: u64,
     pub entry_index: EntryIndex,
+    cipher: Option<Cipher>,
 }
 
 impl Replay {
+    pub fn new(cipher: Option<Cipher>) -> Replay {
+        Replay { entry_index: EntryIndex::new(cipher.clone()), cipher, ..Replay::default() }
+    }
+
     /// Replays a segment: its batches with numbers below `end`, or else all valid ones.
     pub fn replay_segment(&mut self, file: &Arc<dyn File>, header: &LogSegmentHeader, end: Option<u64>) -> Result<()> {
         let damaged = |at: usize, what: String| Error::corrupt(file.path(), at as u64, what);
@@ -129,7 +136,8 @@ impl Replay {
         self.log.get_or_insert_with(|| RaftLog::starting_after(header.prev));
         let (bytes, mut at) = (read_all(file)?, BLOCK);
         while end.is_none_or(|end| self.next_batch < end) {
-            let found = bytes.get(at..).and_then(|rest| LogBatch::decode(rest, header.segment));
+            let found =
+                bytes.get(at..).and_then(|rest| LogBatch::decode_with(rest, header.segment, self.cipher.as_ref()));
             let Some(found) = found else { break };
             let (batch, len) = found.map_err(|damage| damage.in_file(file.path(), at as u64))?;
             if batch.number != self.next_batch {
@@ -142,7 +150,7 @@ impl Replay {
         // Only one write was in flight at a time, so no valid batch can follow a torn one.
         let is_incomplete = match end {
             Some(end) => self.next_batch < end,
-            None => has_batch(&bytes, at + BLOCK, header.segment, self.next_batch),
+            None => has_batch(&bytes, at + BLOCK, header.segment, self.next_batch, self.cipher.as_ref()),
         };
         self.end = at as u64;
         if is_incomplete { Err(damaged(at, format!("batch {} is damaged", self.next_batch))) } else { Ok(()) }

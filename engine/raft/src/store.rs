@@ -48,6 +48,7 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::{Lsn, ShardId};
 use corering_base::layout::{ENTRIES_DIR, MEMBER_FILE, old_segment_name};
 use corering_format::mirror_file::MirrorFile;
+use corering_runtime::cipher::{Cipher, Encryptor};
 use corering_runtime::{BLOCK, Executor, File, Fs, IoBuf, IoOp, OpenMode, off_core};
 use corering_wal::log_buffer::LogIdentity;
 use corering_wal::segments::{Segment, SegmentDir};
@@ -129,6 +130,7 @@ pub struct RaftStore {
     offset: u64,
     pool: SegmentPool,
     next_batch: u64,
+    encryptor: Option<Encryptor>,
 }
 
 /// The state recovered by [`RaftStore::open`].
@@ -233,7 +235,7 @@ impl RaftStore {
         let (mut member, bytes) = MirrorFile::load(fs, Path::new(MEMBER_FILE))?;
         let mut record = decode_record(fs, bytes)?;
         let dir = segment_dir(fs, record.cluster, segment_bytes);
-        let mut replay = Replay::default();
+        let mut replay = Replay::new(fs.cipher().cloned());
         let mut live = VecDeque::new();
         let SegmentListing { segments, unused, last_sequence } = list_segments(&dir, &record)?;
         let extent = record.extent.as_ref().filter(|_| !planted(Canary::TrustShortLog));
@@ -289,6 +291,7 @@ impl RaftStore {
             has_active_segment: false,
             offset: 0,
             next_batch: replay.next_batch,
+            encryptor: fs.cipher().map(Cipher::encryptor),
         };
         Ok(RecoveredStore { store, log, commit_index: replay.commit_index })
     }
@@ -350,7 +353,7 @@ impl RaftStore {
         let is_data = request.hard_state.is_none()
             && !request.entries.is_empty()
             && last_members(request.entries.iter()).is_none();
-        is_data && self.has_capacity_for(LogBatch::disk_len(&request.entries) as u64)
+        is_data && self.has_capacity_for(LogBatch::disk_len_with(&request.entries, self.dir.fs.cipher()) as u64)
     }
 
     /// The entry index, to which each entry is added once it is durable.
@@ -367,7 +370,7 @@ impl RaftStore {
         if request.entries.is_empty() {
             return Ok(());
         }
-        let len = LogBatch::disk_len(&request.entries) as u64;
+        let len = LogBatch::disk_len_with(&request.entries, self.dir.fs.cipher()) as u64;
         let is_new_segment = !self.has_capacity_for(len);
         if is_new_segment {
             self.start_segment(executor, request.prev, len).await?;
@@ -382,10 +385,13 @@ impl RaftStore {
         };
         let (file, offset, capacity) = (Arc::clone(&last.file), self.offset, last.capacity);
         let bytes = if len > LONG_BATCH {
-            let batch = batch.clone();
-            IoBuf::heap(off_core(&**executor, move || batch.encode().into_heap()).await, len as usize)
+            let (batch, mut encryptor) = (batch.clone(), self.dir.fs.cipher().map(Cipher::encryptor));
+            IoBuf::heap(
+                off_core(&**executor, move || batch.encode_with(encryptor.as_mut()).into_heap()).await,
+                len as usize,
+            )
         } else {
-            batch.encode()
+            batch.encode_with(self.encryptor.as_mut())
         };
         write_durable(executor, &file, offset, bytes).await?;
         self.entry_index.lock().record_batch(&file, offset, len as usize, &batch);

@@ -22,6 +22,7 @@
 pub mod buffer;
 pub mod cgroup;
 pub mod chunks;
+pub mod cipher;
 pub mod glommio;
 pub mod host;
 mod inline_executor;
@@ -267,6 +268,11 @@ pub struct DiskSpace {
 
 /// A directory tree: all paths are relative to the database's directory.
 pub trait Fs: Send + Sync {
+    /// The cipher with which the formats encrypt what they store in this tree.
+    fn cipher(&self) -> Option<&cipher::Cipher> {
+        None
+    }
+
     /// Returns the free and total space. `None` if unknown: then only a failed write reveals a full
     /// disk.
     fn space(&self) -> Option<DiskSpace> {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
-use corering_format::log_archive::{Seal, encode_begin, file_name};
+use corering_format::log_archive::{Seal, encode_begin, encrypt_frame, file_name};
 use corering_runtime::{File, Fs, OpenMode};
 
 use super::archive_file::{list_archive_files, scan_archive_file};
@@ -102,7 +102,8 @@ impl ArchiveDir {
             Some(newest) => newest,
             None => self.create(after)?,
         };
-        let NewestFile { file, len, .. } = self.newest.insert(newest);
+        let NewestFile { path, file, len, .. } = self.newest.insert(newest);
+        let frame = &*encrypt_frame(self.fs.cipher(), path, *len, frame);
         file.write_blocking(*len, frame).map_err(|error| Error::io_at("write", file.path(), *len, error))?;
         *len += frame.len() as u64;
         Ok(())

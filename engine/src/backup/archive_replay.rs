@@ -26,6 +26,7 @@ use corering_lsm::compaction::{Retention, RunTarget, TABLE_BYTES, WriteExtent, w
 use corering_lsm::source::Source;
 use corering_lsm::table_set::TableSet;
 use corering_lsm::{KeyOrder, MemWriter, NewVersion};
+use corering_runtime::cipher::Cipher;
 use corering_runtime::{File, Fs, OpenMode};
 
 use super::archive_file::{ArchiveFile, DamagedFrame, LaterSeal, list_archive_files, read_frame, scan_archive_file};
@@ -157,7 +158,7 @@ impl ArchiveReplay {
         for (archived, before) in &self.files {
             let path = self.fs.root().join(&archived.path);
             let file = self.fs.open(&archived.path, OpenMode::Read).map_err(|error| Error::io("open", &path, error))?;
-            let reader = RecordReader { file, path };
+            let reader = RecordReader { file, path, name: archived.path.clone(), cipher: self.fs.cipher().cloned() };
             let FileIndex { frames, loads } = reader.index(archived.sealed_len, *before, self.at)?;
             // The file has the shards' records one shard after the other. A load must come after
             // all earlier commits and before all later ones, so each load ends a pass.
@@ -201,6 +202,8 @@ impl ArchiveReplay {
 struct RecordReader {
     file: Arc<dyn File>,
     path: PathBuf,
+    name: PathBuf,
+    cipher: Option<Cipher>,
 }
 
 /// What an archive file has of the commits to replay.
@@ -219,7 +222,9 @@ impl RecordReader {
             return Err(Error::corrupt(&self.path, at, "the file changed while it was read"));
         };
         if let ArchiveFrame::Records(records) = decode(&frame).map_err(|damage| damage.in_file(&self.path, at))? {
-            for record in records {
+            let mut plain = Vec::new();
+            let records = records.decrypt(self.cipher.as_ref(), &self.name, at, &mut plain);
+            for record in records.map_err(|damage| damage.in_file(&self.path, at))? {
                 let read = RecordRef::decode(record).and_then(&mut f);
                 read.map_err(|bad| Error::corrupt(&self.path, at, format!("{bad}")))?;
             }

@@ -28,6 +28,7 @@ use super::restore::open_backup_table;
 use super::store::{BackupStore, backup_table_path};
 use super::{Backup, BackupOptions, BackupReport, LostRange};
 use crate::client::Client;
+use crate::encryption::copy_keyring;
 
 type Tables = Vec<Arc<Table>>;
 
@@ -40,12 +41,14 @@ pub async fn create_backup(
     let Some(first) = client.shards().first() else { return Err(Error::Closed) };
     let source = first.with_core(|core| Arc::clone(&core.log().dir().fs));
     let store = BackupStore::open(Arc::clone(dest))?;
+    store.check_data_key()?;
     let record = client.root().record();
     // Each replica of a cluster has an identity of its own, and any of them may be the leader that
     // makes the next backup. But an empty cluster may have been recreated after a loss of all nodes.
     if !options.replace_other && (!record.is_replica || (is_empty(client) && store.has_data()?)) {
         check_lineage(&store, &source, record.db_id)?;
     }
+    copy_keyring(&source, dest)?;
     let result = write_backup(copier, client, &source, &store).await;
     if result.is_err() {
         // Free the space of unfinished files. The database may be on the same disk.

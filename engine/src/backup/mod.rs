@@ -23,15 +23,16 @@ mod workers;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use restore::{RestoreOptions, RestoreReport, restore, restore_on};
+pub use restore::{RestoreOptions, RestoreReport, restore, restore_on, restore_with_key};
 pub(crate) use restore::{
-    check_openable, open_backup_table, remove_restore_marker as forget_mark, restored_superblock,
+    begin_restore, check_openable, open_backup_table, remove_restore_marker as forget_mark, restored_env,
+    restored_superblock,
 };
 pub(crate) use snapshot_source::SnapshotSource;
 pub(crate) use snapshot_target::{SnapshotTarget, SuspendedTarget};
 pub use stats::{ArchiveGap, ArchiveStats, BackupStats};
 pub use store::check_destination;
-pub(crate) use store::{backup_table_path, is_backup, read_backup_root};
+pub(crate) use store::{backup_table_path, is_backup, list, lock, read_backup_root};
 
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};

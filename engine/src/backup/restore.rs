@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Epoch, Lsn};
-use corering_base::layout::{LOCK_FILE, MEMBER_FILE, RESTORING_FILE, SUPERBLOCK_FILE, ShardPaths};
+use corering_base::layout::{KEYRING_FILE, LOCK_FILE, MEMBER_FILE, RESTORING_FILE, SUPERBLOCK_FILE, ShardPaths};
 use corering_base::options::Options;
 use corering_format::backup::{BackupRoot, BackupShard, BackupTable};
 use corering_format::manifest::{ForeignWriter, Manifest};
@@ -26,6 +26,7 @@ use super::archive_replay::ArchiveReplay;
 use super::copier::{TableCopier, TransferMethod};
 use super::create::lost_ranges;
 use super::store::{BACKUP_ROOT_FILE, backup_table_path, list, lock, read_backup_root};
+use crate::encryption::{EncryptionKey, copy_keyring, unlock_dir};
 use crate::open::remove_orphan_shards;
 use crate::root::above_all_issued;
 use crate::shard::recover::{ShardEnv, create_shard, sync_dir};
@@ -70,8 +71,19 @@ pub struct RestoreReport {
 /// - [`Error::InvalidArgument`]: `dir` is not empty, or the archive belongs to another database or
 ///   is not known to reach `until_ms`.
 pub fn restore(backup: &Path, logs: Option<&Path>, dir: &Path, options: &RestoreOptions) -> Result<RestoreReport> {
+    restore_with_key(backup, logs, dir, options, None)
+}
+
+/// Like [`restore`], for a backup that may be encrypted. The new database has the same master key.
+pub fn restore_with_key(
+    backup: &Path,
+    logs: Option<&Path>,
+    dir: &Path,
+    options: &RestoreOptions,
+    key: Option<&EncryptionKey>,
+) -> Result<RestoreReport> {
     let open = |path| -> Result<Arc<dyn Fs>> { Ok(Machine::new(path, false)?.fs()) };
-    let (backup, logs) = (open(backup)?, logs.map(open).transpose()?);
+    let (backup, logs) = (unlock_dir(backup, key)?.fs(), logs.map(open).transpose()?);
     let host: Arc<dyn Host> = Arc::new(Machine::new(dir, true)?);
     let executor: Rc<dyn Executor> = InlineExecutor::executor();
     futures_lite::future::block_on(restore_on(&executor, &backup, logs.as_ref(), &host, options))
@@ -86,9 +98,12 @@ pub async fn restore_on(
     host: &Arc<dyn Host>,
     options: &RestoreOptions,
 ) -> Result<RestoreReport> {
+    let cipher = backup.cipher();
+    let host = &cipher.map_or_else(|| Arc::clone(host), |cipher| cipher.attach_to_host(host));
+    let logs = logs.map(|logs| cipher.map_or_else(|| Arc::clone(logs), |cipher| cipher.attach_to_fs(logs)));
     let (source, fs) = (backup, host.fs());
     let backup = read_backup_root(source)?;
-    let replay = match (logs, options.until_ms) {
+    let replay = match (&logs, options.until_ms) {
         (Some(logs), until_ms) => Some(ArchiveReplay::plan(logs, &backup, until_ms)?),
         (None, Some(_)) => {
             return Err(Error::invalid("restoring to a point in time needs the log archive: specify its directory"));
@@ -96,24 +111,11 @@ pub async fn restore_on(
         (None, None) => None,
     };
     let _lock = begin_restore(&fs)?;
+    copy_keyring(source, &fs)?;
     let (at, wall_ms) = replay.as_ref().map_or((backup.at, backup.wall_ms), ArchiveReplay::end);
     let clock = host.clock();
     let superblock = restored_superblock(&backup, at, &**host);
-    let env = ShardEnv {
-        fs: Arc::clone(&fs),
-        db_id: superblock.db_id,
-        epoch: superblock.epoch,
-        ring_version: superblock.ring_version,
-        history_after: superblock.history_after,
-        shards: superblock.shards,
-        vnodes: superblock.vnodes,
-        hash_seed: host.random_u64(),
-        has_segment_marker: false,
-        copied: None,
-        disk_space: Arc::default(),
-        clock: Arc::clone(&clock),
-        options: Options::default(),
-    };
+    let env = restored_env(&**host, &superblock);
     let mut restorer = Restorer {
         copier: TableCopier::urgent(Rc::clone(executor), &clock),
         source,
@@ -142,6 +144,25 @@ pub async fn restore_on(
     Ok(RestoreReport { tables, bytes, lost_ranges: lost_ranges(&backup).len() as u64, ..restorer.report })
 }
 
+/// Returns the environment in which to create the shards of a new database.
+pub fn restored_env(host: &dyn Host, superblock: &Superblock) -> ShardEnv {
+    ShardEnv {
+        fs: host.fs(),
+        db_id: superblock.db_id,
+        epoch: superblock.epoch,
+        ring_version: superblock.ring_version,
+        history_after: superblock.history_after,
+        shards: superblock.shards,
+        vnodes: superblock.vnodes,
+        hash_seed: host.random_u64(),
+        has_segment_marker: false,
+        copied: None,
+        disk_space: Arc::default(),
+        clock: host.clock(),
+        options: Options::default(),
+    }
+}
+
 /// Returns the superblock of a new database that has the original's commits up to `at`.
 pub fn restored_superblock(backup: &BackupRoot, at: CommitTs, host: &dyn Host) -> Superblock {
     let clock = host.clock();
@@ -161,10 +182,15 @@ pub fn restored_superblock(backup: &BackupRoot, at: CommitTs, host: &dyn Host) -
 }
 
 /// Locks and marks a directory that is empty or holds an interrupted restore.
-fn begin_restore(fs: &Arc<dyn Fs>) -> Result<DirLock> {
+pub fn begin_restore(fs: &Arc<dyn Fs>) -> Result<DirLock> {
+    begin_beside(fs, &[LOCK_FILE])
+}
+
+/// Like [`begin_restore`], for a directory that may have the `allowed` files.
+fn begin_beside(fs: &Arc<dyn Fs>, allowed: &[&str]) -> Result<DirLock> {
     let names = list(fs, "")?;
     let was_interrupted = names.iter().any(|name| name == RESTORING_FILE);
-    if let Some(name) = names.iter().find(|name| !was_interrupted && *name != LOCK_FILE) {
+    if let Some(name) = names.iter().find(|name| !was_interrupted && !allowed.contains(&name.as_str())) {
         let root = fs.root();
         return Err(Error::invalid(format!("{} is not empty: it contains {name}", root.display())));
     }
@@ -177,7 +203,7 @@ pub(super) fn begin_replica(fs: &Arc<dyn Fs>) -> Result<DirLock> {
     let exists = fs.exists(path).map_err(|error| Error::io("look for", fs.root().join(path), error))?;
     let record = if exists { MirrorFile::peek(fs, path)? } else { None };
     let is_replica = record.is_some_and(|bytes| Superblock::decode(&bytes).is_ok_and(|record| record.is_replica));
-    if is_replica { mark_and_clear(fs) } else { begin_restore(fs) }
+    if is_replica { mark_and_clear(fs) } else { begin_beside(fs, &[LOCK_FILE, KEYRING_FILE]) }
 }
 
 /// Marks a directory and removes the files that would make it a database.
@@ -258,7 +284,7 @@ pub fn open_backup_table(fs: &Arc<dyn Fs>, table: &BackupTable<'_>, path: &Path)
     let full_path = fs.root().join(path);
     let file = fs.open(path, OpenMode::Read).map_err(|error| Error::io("open", &full_path, error))?;
     let identity = TableIdentity { db_id: table.db_id, shard: table.shard, id: table.meta.id };
-    let opened = Table::open(&*file, identity)?;
+    let opened = Table::open_with(&*file, identity, fs.cipher())?;
     if opened.fingerprint() != table.fingerprint || opened.meta() != table.meta {
         return Err(Error::corrupt(full_path, 0, "the table does not match the one that the backup lists"));
     }

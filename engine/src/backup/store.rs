@@ -13,12 +13,14 @@ use std::sync::Arc;
 
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
-use corering_base::layout::{LOCK_FILE, SUPERBLOCK_FILE, is_file_system_name};
-use corering_format::backup::{BackupRoot, BackupTable};
+use corering_base::layout::{KEYRING_FILE, LOCK_FILE, SUPERBLOCK_FILE, is_file_system_name};
+use corering_format::backup::{BackupRoot, BackupTable, encrypted_root, frame_encrypted_root};
+use corering_format::encrypted_record;
 use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host, LockError, OpenMode};
 
 use super::emptiness::has_only_catalog;
+use crate::encryption::{has_keyring, read_keyring};
 use crate::shard::recover::sync_dir;
 
 /// The root file of a backup. A directory with this file is not a database.
@@ -45,6 +47,27 @@ impl BackupStore {
         let store = BackupStore { fs, _lock: lock };
         store.clear_unfinished()?;
         Ok(store)
+    }
+
+    /// Refuses to replace a backup that has another data key than the database. Its keyring and its
+    /// root file could not be replaced in one step.
+    pub fn check_data_key(&self) -> Result<()> {
+        let has_same_key = match self.fs.cipher() {
+            _ if !is_backup(&self.fs)? => true,
+            None => !has_keyring(&self.fs)?,
+            Some(cipher) => match read_keyring(&self.fs) {
+                Ok(Some(keyring)) => keyring.data_key_id() == cipher.key_id(),
+                Ok(None) | Err(Error::Corrupt { .. }) => read_backup_root(&self.fs).is_ok(),
+                Err(error) => return Err(error),
+            },
+        };
+        if has_same_key {
+            return Ok(());
+        }
+        Err(Error::invalid(format!(
+            "{} holds a backup whose encryption differs from this database's: choose an empty directory",
+            self.fs.root().display()
+        )))
     }
 
     /// Removes all unfinished files.
@@ -105,7 +128,12 @@ impl BackupStore {
         let path = BackupStore::unfinished(BACKUP_ROOT_FILE);
         let full_path = self.fs.root().join(&path);
         let file = self.fs.open(&path, OpenMode::CreateNew).map_err(|error| Error::io("create", &full_path, error))?;
-        file.write_blocking(0, &backup.encode()?).map_err(|error| Error::io("write", &full_path, error))?;
+        let mut bytes = backup.encode()?;
+        if self.fs.cipher().is_some() {
+            bytes =
+                frame_encrypted_root(&encrypted_record::encode(self.fs.cipher(), Path::new(BACKUP_ROOT_FILE), &bytes));
+        }
+        file.write_blocking(0, &bytes).map_err(|error| Error::io("write", &full_path, error))?;
         file.sync_data_blocking().map_err(|error| Error::io("sync", &full_path, error))?;
         self.fs.rename(&path, Path::new(BACKUP_ROOT_FILE)).map_err(|error| Error::io("rename", &full_path, error))?;
         sync_dir(&self.fs, Path::new(UNFINISHED))?;
@@ -127,8 +155,9 @@ impl BackupStore {
 /// Lists a backup destination. Fails if it holds anything but a backup.
 fn list_destination(fs: &Arc<dyn Fs>) -> Result<Vec<String>> {
     let names = list(fs, "")?;
-    if let Some(foreign) =
-        names.iter().find(|name| ![LOCK_FILE, BACKUP_ROOT_FILE, TABLES, UNFINISHED].contains(&name.as_str()))
+    if let Some(foreign) = names
+        .iter()
+        .find(|name| ![LOCK_FILE, KEYRING_FILE, BACKUP_ROOT_FILE, TABLES, UNFINISHED].contains(&name.as_str()))
     {
         let root = fs.root();
         let what =
@@ -177,6 +206,8 @@ pub fn read_backup_root(fs: &Arc<dyn Fs>) -> Result<BackupRoot> {
         ))?
     ];
     file.read_all_blocking(0, &mut bytes).map_err(|error| Error::io("read", &full_path, error))?;
+    let record = encrypted_root(&bytes).map(<[u8]>::to_vec).unwrap_or(bytes);
+    let bytes = encrypted_record::decode(fs.cipher(), &fs.root(), path, record)?;
     BackupRoot::decode(&bytes).map_err(|damage| damage.in_file(&full_path, 0))
 }
 

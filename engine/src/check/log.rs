@@ -15,6 +15,7 @@ use corering_format::segment::{DecodedSegmentHeader, SEGMENT_HEADER_LEN};
 use corering_format::staged_load::LOAD_COMMITS;
 use corering_runtime::{AlignedBuf, BLOCK, Executor, File};
 use corering_txn::in_doubt::{InDoubtTail, RecordOutcome};
+use corering_wal::encryption::plain_frames;
 use corering_wal::log_buffer::{find_slots, open_log_buffer};
 use corering_wal::scan::{LogScan, LogScanner, SegmentFiles};
 use corering_wal::{LogIdentity, ReplayBounds, SegmentDir};
@@ -166,9 +167,13 @@ fn check_unlogged(
         if !buffered.follows(end, exact) {
             continue;
         }
-        for (lsn, payload) in
-            Frames::new(&buffered.payload, buffered.lsn.advance(BATCH_HEADER_LEN as u64), buffered.epoch)
-        {
+        let mut plain = Vec::new();
+        let frames = Frames::new(&buffered.payload, buffered.lsn.advance(BATCH_HEADER_LEN as u64), buffered.epoch);
+        let frames = match plain_frames(frames, ctx.fs.cipher(), dir.id, &mut plain) {
+            Ok(frames) => frames,
+            Err((lsn, bad)) => return out.damage(&full_path, 0, format!("the record of position {lsn}: {bad}")),
+        };
+        for (lsn, payload) in frames {
             if let Some(what) = records.find_problem(payload) {
                 out.damage(&full_path, 0, format!("the record of position {lsn}: {what}"));
             }

@@ -21,12 +21,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use report::{CheckProgress, CheckReport, Damage, Note, ShardCheck};
-pub use stat::{OfflineShard, OfflineStat, stat, stat_on};
+pub use stat::{OfflineShard, OfflineStat, stat, stat_on, stat_with_key};
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::ShardId;
 use corering_base::layout::{
-    ENTRIES_DIR, LOCK_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry, is_file_system_name, parse_shard_dir,
+    ENTRIES_DIR, KEYRING_FILE, LOCK_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry, is_file_system_name, parse_shard_dir,
 };
 use corering_base::ring::Ring;
 use corering_format::mirror_file::MirrorFile;
@@ -38,19 +38,49 @@ use corering_wal::journal_file::JournalContents;
 
 use crate::backup::is_backup;
 use crate::copy_detector;
+use crate::encryption::{EncryptionKey, check_unlocked, unlock};
 
 /// Verifies the closed database or the backup in `dir`. `progress` receives each file and the bytes
 /// read so far. Fails if the directory holds no database or is open ([`Error::Locked`]). Corruption
 /// is listed in the report.
 pub fn check(dir: &Path, progress: &mut dyn FnMut(CheckProgress)) -> Result<CheckReport> {
-    let host: Arc<dyn Host> = Arc::new(Machine::new(dir, false)?);
-    futures_lite::future::block_on(check_on(host, progress))
+    check_with_key(dir, None, progress)
+}
+
+/// Like [`check`], for a directory that may be encrypted.
+pub fn check_with_key(
+    dir: &Path,
+    key: Option<&EncryptionKey>,
+    progress: &mut dyn FnMut(CheckProgress),
+) -> Result<CheckReport> {
+    futures_lite::future::block_on(check_with_key_on(Arc::new(Machine::new(dir, false)?), key, progress))
+}
+
+/// Like [`check_with_key`], for the directory of a real or simulated host.
+pub async fn check_with_key_on(
+    host: Arc<dyn Host>,
+    key: Option<&EncryptionKey>,
+    progress: &mut dyn FnMut(CheckProgress),
+) -> Result<CheckReport> {
+    match unlock(host, key) {
+        // Nothing else can be read without the keyring.
+        Err(error @ (Error::Corrupt { .. } | Error::Incompatible { .. })) => {
+            let mut out = Findings { report: CheckReport::default(), bytes_read: 0, progress };
+            out.report_error(error);
+            Ok(out.report)
+        }
+        unlocked => check_on(unlocked?, progress).await,
+    }
 }
 
 /// Like [`check`], for the database of a host, real or simulated. All its reads block.
 pub async fn check_on(host: Arc<dyn Host>, progress: &mut dyn FnMut(CheckProgress)) -> Result<CheckReport> {
     let fs = host.fs();
     let mut out = Findings { report: CheckReport::default(), bytes_read: 0, progress };
+    check_unlocked(&fs)?;
+    if fs.cipher().is_some() {
+        root::check_mirrored(&fs, Path::new(KEYRING_FILE), &mut out);
+    }
     if is_backup(&fs)? {
         let _lock = lock_to_read(&fs)?;
         backup::check(&fs, &mut out);
@@ -124,7 +154,9 @@ fn check_names(fs: &Arc<dyn Fs>, superblock: &Superblock, out: &mut Findings<'_>
                 let shards = superblock.shards;
                 out.note(path, format!("left by a change of the shard count to {shards}; the next open removes it"));
             }
-            Some(TopEntry::Shard(_) | TopEntry::Lock | TopEntry::Superblock | TopEntry::Journal) => {}
+            Some(
+                TopEntry::Shard(_) | TopEntry::Lock | TopEntry::Superblock | TopEntry::Keyring | TopEntry::Journal,
+            ) => {}
             Some(
                 TopEntry::CopyDetector | TopEntry::Control | TopEntry::Member | TopEntry::Entries | TopEntry::Node,
             ) => {}

@@ -82,7 +82,9 @@ pub fn check_mirrored(fs: &Arc<dyn Fs>, path: &Path, out: &mut Findings<'_>) -> 
     let [a, b] = copies;
     match reconcile(a, b) {
         MirrorState::NeverWritten => Some(None),
-        MirrorState::Valid { payload, .. } => Some(Some(payload)),
+        MirrorState::Valid { payload, .. } => {
+            MirrorFile::record_of(fs, path, payload).map(Some).map_err(|error| out.report_error(error)).ok()
+        }
         // Both copies, or the only one written, were reported above.
         MirrorState::Unreadable => None,
     }

@@ -10,13 +10,13 @@ use corering_base::layout::{SUPERBLOCK_FILE, ShardPaths};
 use corering_format::manifest::Manifest;
 use corering_format::mirror_file::MirrorFile;
 use corering_format::superblock::Superblock;
-use corering_runtime::host::Machine;
 use corering_runtime::{BLOCK, Executor, Fs, Host};
 use corering_wal::scan::LogScanner;
 use corering_wal::{LogIdentity, ReplayBounds, SegmentDir};
 
 use super::lock;
 use super::reader::ReadOnly;
+use crate::encryption::{EncryptionKey, unlock_dir};
 
 /// A closed database, as described by its superblock and manifests.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +58,12 @@ pub struct OfflineShard {
 /// Reads the statistics of the closed database in `dir`. Fails if there is none, if it is open
 /// ([`Error::Locked`]), or if the superblock or a manifest is unreadable.
 pub fn stat(dir: &Path) -> Result<OfflineStat> {
-    let host: Arc<dyn Host> = Arc::new(Machine::new(dir, false)?);
+    stat_with_key(dir, None)
+}
+
+/// Like [`stat`], for a database that may be encrypted.
+pub fn stat_with_key(dir: &Path, key: Option<&EncryptionKey>) -> Result<OfflineStat> {
+    let host = unlock_dir(dir, key)?;
     futures_lite::future::block_on(stat_on(host))
 }
 

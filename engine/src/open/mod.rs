@@ -79,6 +79,10 @@ async fn recover_database(
     options.check()?;
     let fs = host.fs();
     let lock = lock_directory(host)?;
+    crate::encryption::check_unlocked(&fs)?;
+    if options.encryption_key.is_some() && fs.cipher().is_none() {
+        return Err(Error::invalid("an encrypted replica needs the host that `encryption::unlock` returns"));
+    }
     let (mirror, superblock) = create::find_or_create(host, &options)?;
     follower::check_kind(&fs, &superblock, group_clock.is_some())?;
     let root = Arc::new(Root::new(host, time, mirror, superblock));

@@ -33,6 +33,7 @@ pub fn last_entry(fs: &Arc<dyn Fs>) -> Result<Option<LastEntry>> {
     if !fs.exists(member).map_err(|error| Error::io("look for", fs.root().join(member), error))? {
         return Ok(None);
     }
+    crate::encryption::check_unlocked(fs)?;
     let names = fs.list(dir).map_err(|error| Error::io("list", fs.root().join(dir), error))?;
     let mut segments: Vec<_> = names.iter().filter_map(|name| Some((parse_segment_name(name)?, name))).collect();
     segments.sort_unstable();
@@ -70,7 +71,9 @@ fn read_segment(fs: &Arc<dyn Fs>, path: &Path, sequence: u64) -> Result<Option<(
     let header = bytes.get(..BLOCK).and_then(LogSegmentHeader::decode).filter(|header| header.segment == sequence);
     let Some(header) = header else { return Ok(None) };
     let (mut at, mut batches) = (BLOCK, Vec::new());
-    while let Some(Ok((batch, len))) = bytes.get(at..).and_then(|rest| LogBatch::decode(rest, sequence)) {
+    while let Some(Ok((batch, len))) =
+        bytes.get(at..).and_then(|rest| LogBatch::decode_with(rest, sequence, fs.cipher()))
+    {
         batches.push(batch);
         at += len;
     }

@@ -2,7 +2,8 @@
 //! corruption.
 //!
 //! Guards: a torn tail that recovery would truncate is left out here too. The keys that a corrupt
-//! record appears to name are treated as deleted, because their earlier values are stale.
+//! record appears to name are treated as deleted, because their earlier values are stale. The keys of
+//! a corrupt encrypted record are unknown.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,6 +23,7 @@ use corering_format::{frame, segment};
 use corering_lsm::Memtable;
 use corering_runtime::{BLOCK, Mapping, OpenMode};
 use corering_wal::LogIdentity;
+use corering_wal::encryption::plain_frames;
 use corering_wal::journal_file::JournalContents;
 use corering_wal::log_buffer::{find_slots, open_log_buffer};
 
@@ -58,6 +60,7 @@ struct SegmentFile {
 
 struct LogSalvager<'a, 'l> {
     replay: Replay,
+    source_db: &'a SourceDb,
     losses: &'a mut Losses<'l>,
     shard: ShardId,
     /// The last commit read.
@@ -75,7 +78,7 @@ pub fn read(
     let settled = manifest.map_or(CommitTs::ZERO, |manifest| manifest.max_ts);
     let (batches, durable_mark) = find_batches(source_db, shard, from, losses);
     let mut reader =
-        LogSalvager { replay: Replay::new(shard, settled, MEMTABLE_BYTES, 0), losses, shard, last: settled };
+        LogSalvager { replay: Replay::new(shard, settled, MEMTABLE_BYTES, 0), source_db, losses, shard, last: settled };
     let mut expected = if manifest.is_some() { from } else { batches.keys().next().copied().unwrap_or(from) };
     let mut before: Option<&Batch> = None;
     for (lsn, batch) in &batches {
@@ -207,9 +210,14 @@ fn find_batches(
 
 impl LogSalvager<'_, '_> {
     fn apply(&mut self, frames: Frames<'_>) {
-        let (lsn, bytes) = frames.raw();
-        let settled = frames.settled();
-        if let Some((_, payload)) = Frames::from_verified_bytes(lsn, bytes, settled).last()
+        let (id, mut plain) = (LogIdentity { db_id: self.source_db.db_id, shard: self.shard }, Vec::new());
+        let frames = match plain_frames(frames, self.source_db.fs.cipher(), id, &mut plain) {
+            Ok(frames) => frames,
+            Err((lsn, bad)) => {
+                return self.losses.add(format!("shard {}", self.shard), lsn.0, format!("a batch is lost: {bad}"));
+            }
+        };
+        if let Some((_, payload)) = frames.clone().last()
             && let Ok(record) = RecordRef::decode(payload)
         {
             self.last = self.last.max(record.commit_ts);
@@ -256,7 +264,7 @@ impl LogSalvager<'_, '_> {
                 let what = format!("the records from log position {here} of shard {} on are lost", self.shard);
                 return self.losses.add(&file.full_path, offset, what);
             };
-            let names = self.delete_named_keys(payload);
+            let names = if self.source_db.fs.cipher().is_some() { Vec::new() } else { self.delete_named_keys(payload) };
             let what = match &names[..] {
                 [] => format!("a record at log position {here} of shard {} is lost, with unknown keys", self.shard),
                 _ => format!("a record at log position {here} of shard {} is lost", self.shard),

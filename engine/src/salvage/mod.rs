@@ -8,6 +8,7 @@
 //! reconstructed from the data as far as possible.
 
 mod catalog;
+mod convert;
 mod log;
 mod tables;
 mod target;
@@ -24,15 +25,16 @@ use corering_format::manifest::Manifest;
 use corering_format::mirror_file::MirrorFile;
 use corering_format::superblock::Superblock;
 use corering_lsm::gap::Gap;
-use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host, OpenMode};
 use corering_txn::outcome;
 use corering_wal::journal_file::JournalContents;
 
+pub use self::convert::{ConversionKeys, convert, convert_on};
 use self::log::SalvagedLog;
 use self::target::Target;
 use crate::backup::{is_backup, read_backup_root, restored_superblock};
 use crate::check::{lock, lock_to_read};
+use crate::encryption::{EncryptionKey, unlock_dir};
 use crate::engine::Engine;
 use crate::{Client, Collection, Durability, PagesOf, ScanRange, View, WriteOptions};
 
@@ -110,20 +112,39 @@ impl Losses<'_> {
 /// there is no database, if it is open, or if the new one cannot be written. All corruption is
 /// listed in the report.
 pub fn salvage(from: &Path, to: &Path, progress: &mut dyn FnMut(&Path)) -> Result<SalvageReport> {
-    let source: Arc<dyn Host> = Arc::new(Machine::new(from, false)?);
+    salvage_with_key(from, to, None, progress)
+}
+
+/// Like [`salvage`], for a source that may be encrypted. Its keyring must be intact. The new
+/// database has the same master key.
+pub fn salvage_with_key(
+    from: &Path,
+    to: &Path,
+    key: Option<&EncryptionKey>,
+    progress: &mut dyn FnMut(&Path),
+) -> Result<SalvageReport> {
+    let source = unlock_dir(from, key)?;
     let fs = source.fs();
     let mut losses = Losses { list: Vec::new(), progress };
-    let (target, shards) =
-        if is_backup(&fs)? { copy_backup(&*source, to, &mut losses)? } else { copy_database(fs, to, &mut losses)? };
-    let keys = audit_target(to, &target.keyspaces(), &mut losses)?;
+    let (target, shards) = if is_backup(&fs)? {
+        copy_backup(&*source, to, key, &mut losses)?
+    } else {
+        copy_database(fs, to, key, &mut losses)?
+    };
+    let keys = audit_target(to, key, &target.keyspaces(), &mut losses)?;
     Ok(SalvageReport { shards, keys, losses: losses.list })
 }
 
 /// Returns the new database and its number of shards.
-fn copy_database(fs: Arc<dyn Fs>, to: &Path, losses: &mut Losses<'_>) -> Result<(Target, u16)> {
+fn copy_database(
+    fs: Arc<dyn Fs>,
+    to: &Path,
+    key: Option<&EncryptionKey>,
+    losses: &mut Losses<'_>,
+) -> Result<(Target, u16)> {
     let _lock = lock(&fs)?;
     let source_db = identify_source(fs, losses)?;
-    let target = Target::create(to, source_db.shards, source_db.superblock.as_ref())?;
+    let target = Target::create(to, key, source_db.shards, source_db.superblock.as_ref())?;
     futures_lite::future::block_on(copy_shards(&source_db, &target, losses))?;
     let has_member_file = || source_db.fs.exists(Path::new(MEMBER_FILE)).unwrap_or(true);
     if source_db.superblock.map_or_else(has_member_file, |superblock| superblock.is_replica) {
@@ -135,12 +156,17 @@ fn copy_database(fs: Arc<dyn Fs>, to: &Path, losses: &mut Losses<'_>) -> Result<
 }
 
 /// Like [`copy_database`], for a backup, whose root file must be intact.
-fn copy_backup(source: &dyn Host, to: &Path, losses: &mut Losses<'_>) -> Result<(Target, u16)> {
+fn copy_backup(
+    source: &dyn Host,
+    to: &Path,
+    key: Option<&EncryptionKey>,
+    losses: &mut Losses<'_>,
+) -> Result<(Target, u16)> {
     let fs = source.fs();
     let _lock = lock_to_read(&fs)?;
     let root = read_backup_root(&fs)?;
     let shards = root.superblock.shards;
-    let target = Target::create(to, shards, Some(&restored_superblock(&root, root.at, source)))?;
+    let target = Target::create(to, key, shards, Some(&restored_superblock(&root, root.at, source)))?;
     futures_lite::future::block_on(async {
         for shard in &root.shards {
             let runs = tables::salvage_backup_runs(&fs, &target, shard, losses).await?;
@@ -241,8 +267,18 @@ fn read_manifest(source_db: &SourceDb, shard: ShardId, losses: &mut Losses<'_>) 
 
 /// Counts the keys of the new database, and reports the collections that lack pages and the
 /// keyspaces that lack names.
-fn audit_target(to: &Path, keyspaces: &[Keyspace], losses: &mut Losses<'_>) -> Result<u64> {
-    let options = Options { durability: Durability::None, create_if_missing: false, ..Options::default() };
+fn audit_target(
+    to: &Path,
+    key: Option<&EncryptionKey>,
+    keyspaces: &[Keyspace],
+    losses: &mut Losses<'_>,
+) -> Result<u64> {
+    let options = Options {
+        durability: Durability::None,
+        create_if_missing: false,
+        encryption_key: key.cloned(),
+        ..Options::default()
+    };
     let engine = Engine::open(to, options)?;
     let client = engine.client();
     let (mut keys, mut occupied) = (0, Vec::new());

@@ -17,6 +17,7 @@ use corering_lsm::file::{Table, TableIdentity};
 use corering_lsm::gap::{Gap, SourceTable, write_gap};
 use corering_lsm::table_set::{Run, open_table};
 use corering_lsm::writer::TableWriter;
+use corering_runtime::cipher::Cipher;
 use corering_runtime::{Fs, Mapping, OpenMode};
 
 use super::target::Target;
@@ -155,14 +156,15 @@ async fn intact_part(
     };
     losses.add_error(error, &full_path);
     let bytes = fs.open(path, OpenMode::Read).and_then(|file| file.map());
-    let intact =
-        bytes.map(|bytes| IntactBlocks::find(&bytes, identity, meta)).unwrap_or_else(|_| IntactBlocks::all_lost(meta));
+    let intact = bytes
+        .map(|bytes| IntactBlocks::find(&bytes, identity, meta, fs.cipher()))
+        .unwrap_or_else(|_| IntactBlocks::all_lost(meta));
     let mut gaps = Vec::new();
     for (offset, gap) in &intact.gaps {
         losses.add_gap(&full_path, *offset, "blocks are damaged or missing", gap);
         gaps.push(write_gap_table(target, shard, gap).await?);
     }
-    Ok((intact.write(target, shard).await?, gaps))
+    Ok((intact.write(target, shard, fs.cipher()).await?, gaps))
 }
 
 /// In a restored database, a table may have been written by another database.
@@ -176,7 +178,7 @@ fn infer_identity(source_db: &SourceDb, shard: ShardId, id: u64) -> TableIdentit
 
 fn open_without_manifest(fs: &Arc<dyn Fs>, path: &Path, identity: TableIdentity) -> Result<Table> {
     let file = fs.open(path, OpenMode::Read).map_err(|e| Error::io("open", fs.root().join(path), e))?;
-    Table::open(&*file, identity)
+    Table::open_with(&*file, identity, fs.cipher())
 }
 
 async fn write_gap_table(target: &Target, shard: ShardId, gap: &Gap) -> Result<Arc<Table>> {
@@ -222,7 +224,12 @@ impl IntactBlocks {
         IntactBlocks { bytes: None, blocks: Vec::new(), gaps: gaps.into_iter().collect() }
     }
 
-    fn find(bytes: &Mapping, identity: TableIdentity, meta: Option<&TableMeta>) -> IntactBlocks {
+    fn find(
+        bytes: &Mapping,
+        identity: TableIdentity,
+        meta: Option<&TableMeta>,
+        cipher: Option<&Cipher>,
+    ) -> IntactBlocks {
         let newest = meta.map_or(CommitTs::MAX, |meta| meta.max_ts);
         let mut found = IntactBlocks { bytes: Some(Arc::clone(bytes)), blocks: Vec::new(), gaps: Vec::new() };
         let (mut at, mut end, mut next) = (0, 0, 0);
@@ -232,7 +239,8 @@ impl IntactBlocks {
             || meta.map_or((Keyspace(0), Vec::new()), |meta| (meta.lower.keyspace, meta.lower.prefix().to_vec()));
         while at < bytes.len() {
             // Compressed blocks may start at any byte.
-            let Some((len, id, opened)) = block_of(&bytes[at..], identity).filter(|(_, id, _)| id.number >= next)
+            let Some((len, id, opened)) =
+                block_of(&bytes[at..], identity, cipher).filter(|(_, id, _)| id.number >= next)
             else {
                 at += 1;
                 continue;
@@ -265,14 +273,14 @@ impl IntactBlocks {
     }
 
     /// Writes the blocks as a table of the new database. `None` if there are none.
-    async fn write(&self, target: &Target, shard: ShardId) -> Result<Option<Arc<Table>>> {
+    async fn write(&self, target: &Target, shard: ShardId, cipher: Option<&Cipher>) -> Result<Option<Arc<Table>>> {
         let Some(bytes) = self.bytes.as_ref().filter(|_| !self.blocks.is_empty()) else { return Ok(None) };
         let (identity, dir) = (target.identity(shard), ShardPaths::of(shard).tables);
         let mut writer =
             TableWriter::create(Rc::clone(&target.executor), &*target.fs, &dir, identity, 1, Compression::default())?;
         let mut last: Option<Key> = None;
         for (at, len, id) in &self.blocks {
-            let Ok(opened) = VerifiedBlock::open(&bytes[*at..], *len, *id) else { continue };
+            let Some(opened) = open_block(&bytes[*at..], *len, *id, cipher) else { continue };
             let block = opened.block();
             for entry in (0..block.count()).filter_map(|i| block.entry(i)) {
                 let is_first =
@@ -289,11 +297,24 @@ impl IntactBlocks {
 }
 
 /// The block of this table at the start of `bytes`, if it is intact, and its stored length.
-fn block_of(bytes: &[u8], table: TableIdentity) -> Option<(u32, BlockId, VerifiedBlock<'_>)> {
+fn block_of<'a>(
+    bytes: &'a [u8],
+    table: TableIdentity,
+    cipher: Option<&Cipher>,
+) -> Option<(u32, BlockId, VerifiedBlock<'a>)> {
     BlockRef::owner(bytes).filter(|owner| *owner == (table.db_id, table.id))?;
     let (number, len) = BlockRef::peek_number_and_len(bytes)?;
     let id = BlockId { db_id: table.db_id, table_id: table.id, number };
-    Some((len, id, VerifiedBlock::open(bytes, len, id).ok().filter(|opened| opened.block().count() > 0)?))
+    Some((len, id, open_block(bytes, len, id, cipher).filter(|opened| opened.block().count() > 0)?))
+}
+
+/// Every encrypted block has the salt, so it can be decrypted without the table's footer.
+fn open_block<'a>(bytes: &'a [u8], len: u32, id: BlockId, cipher: Option<&Cipher>) -> Option<VerifiedBlock<'a>> {
+    let decryptor = match cipher {
+        Some(cipher) => Some(cipher.decryptor(bytes.get(..len as usize)?)?),
+        None => None,
+    };
+    VerifiedBlock::open_with(bytes, len, id, decryptor.as_ref()).ok()
 }
 
 /// The smallest key greater than the given one.

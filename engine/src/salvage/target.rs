@@ -22,9 +22,10 @@ use corering_lsm::compaction::{Retention, RunTarget, TABLE_BYTES, WriteExtent, w
 use corering_lsm::file::TableIdentity;
 use corering_lsm::source::Source;
 use corering_lsm::table_set::Run;
-use corering_runtime::host::{Machine, has_entries};
+use corering_runtime::host::has_entries;
 use corering_runtime::{Executor, Fs, Host, InlineExecutor};
 
+use crate::encryption::{EncryptionKey, unlock_dir};
 use crate::engine::Engine;
 use crate::shard::recover::sync_dir;
 
@@ -41,13 +42,14 @@ pub struct Target {
 
 impl Target {
     /// Creates an empty database that keeps the old one's commit number and lease guarantees.
-    pub fn create(to: &Path, shards: u16, old: Option<&Superblock>) -> Result<Target> {
+    pub fn create(to: &Path, key: Option<&EncryptionKey>, shards: u16, old: Option<&Superblock>) -> Result<Target> {
         if has_entries(to) {
             return Err(Error::invalid(format!("{} is not empty", to.display())));
         }
-        let options = Options { shards: Some(shards), error_if_exists: true, ..Options::default() };
+        let options =
+            Options { shards: Some(shards), error_if_exists: true, encryption_key: key.cloned(), ..Options::default() };
         Engine::open(to, options)?.close()?;
-        let host = Machine::new(to, false)?;
+        let host = unlock_dir(to, key)?;
         let fs = host.fs();
         let path = Path::new(SUPERBLOCK_FILE);
         let (mut mirror, record) = MirrorFile::load(&fs, path)?;
@@ -68,15 +70,20 @@ impl Target {
             };
             mirror.save(&record.encode())?;
         }
-        Ok(Target {
-            fs,
+        Ok(Target::new(&*host, &own))
+    }
+
+    /// For a directory that has the empty shards of the database with the superblock `own`.
+    pub fn new(host: &dyn Host, own: &Superblock) -> Target {
+        Target {
+            fs: host.fs(),
             executor: InlineExecutor::executor(),
             db_id: own.db_id,
-            ring: Ring::new(shards, VNODES),
+            ring: Ring::new(own.shards, VNODES),
             now: host.clock().now(),
             next_file: Cell::new(1),
             keyspaces: RefCell::default(),
-        })
+        }
     }
 
     pub fn keyspaces(&self) -> Vec<Keyspace> {

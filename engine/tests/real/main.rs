@@ -17,6 +17,7 @@ mod destroy;
 mod disk;
 mod disk_commits;
 mod embedding;
+mod encryption;
 mod ephemeral;
 mod estimates;
 mod forked;

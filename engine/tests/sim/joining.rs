@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_engine::EncryptionKey;
 use corering_engine::layout::is_old_segment;
 use corering_engine::raft::{
     Bootstrap, LogId, Member, Members, RaftGroup, RaftNode, RaftOptions, RaftStatus, ReplicaId,
@@ -20,6 +21,7 @@ use corering_engine::replication::{
     HealthMonitor, Promotion, Replica, SnapshotTransfer, convert_to_replica, fit_to_disk, has_replica,
     receive_snapshot, serve_snapshot,
 };
+use corering_engine::runtime::cipher::Cipher;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::{Executor, Host};
 use corering_engine::{Client, Engine, Error, Keyspace, Options, WriteOptions};
@@ -67,6 +69,7 @@ pub struct ClusterState {
     /// The node has lost its data.
     pub is_wiped: [Cell<bool>; NODES],
     is_bootstrapped: Cell<bool>,
+    is_encrypted: Cell<bool>,
     ids: Cell<u64>,
     pub oracle: Rc<Oracle>,
     /// A client of the engine that started to serve last.
@@ -93,6 +96,15 @@ impl ClusterState {
         let nodes = self.nodes.borrow();
         let all = nodes.iter().enumerate().filter_map(|(at, node)| Some((at, node.as_ref()?.status())));
         all.filter(|(_, status)| status.leader == Some(status.id)).max_by_key(|(_, status)| status.term)
+    }
+
+    fn host_of(&self, sim: &Sim) -> Arc<dyn Host> {
+        let host = sim.host();
+        if self.is_encrypted.get() {
+            Cipher::new(&EncryptionKey::new([1; 32]), &host).attach_to_host(&host)
+        } else {
+            host
+        }
     }
 
     fn new_member(&self, at: usize) -> Member {
@@ -290,7 +302,7 @@ pub struct TestCluster {
 impl TestCluster {
     pub fn start_node(&self, at: usize) {
         let sim = self.shared.world.machine(node(at));
-        let (host, executor) = (sim.host(), sim.executor("copy"));
+        let (host, executor) = (self.shared.host_of(&sim), sim.executor("copy"));
         let process = Process { shared: Rc::clone(&self.shared), at, sim: sim.clone(), host, executor };
         let shared = Rc::clone(&self.shared);
         drop(sim.spawn("process", async move {
@@ -393,7 +405,7 @@ impl TestCluster {
         self.crash(at, CrashKind::Machine);
         let shared = Rc::clone(&self.shared);
         let sim = shared.world.machine(node(at));
-        let (host, executor) = (sim.host(), sim.executor("copy"));
+        let (host, executor) = (self.shared.host_of(&sim), sim.executor("copy"));
         let process = Process { shared: Rc::clone(&shared), at, sim: sim.clone(), host, executor };
         let alone = IsolatedGroup::new(process.open_node()?.0 as Arc<dyn RaftGroup>);
         let group = Arc::clone(&alone);
@@ -434,6 +446,7 @@ pub fn run_with(seed: u64, scenario: fn(&TestCluster, &mut Rng) -> Result<(), St
         snapshot_requests: Default::default(),
         is_wiped: Default::default(),
         is_bootstrapped: Cell::new(false),
+        is_encrypted: Cell::new(false),
         ids: Cell::new(0),
         oracle: Rc::default(),
         client: RefCell::default(),
@@ -574,4 +587,15 @@ fn a_returning_replica_catches_up_from_the_log_on_disk_or_from_a_snapshot() {
 fn a_replica_whose_disk_was_rolled_back_gets_a_new_snapshot() {
     let totals = for_each_seed(0..3, run_with_rollback);
     assert!(totals.values().any(|totals| totals.rebuilds > 0));
+}
+
+#[test]
+fn encrypted_replicas_join_and_recover_under_faults() {
+    for seed in seeds_from_env(0..3) {
+        let totals = run_with(seed, |group, rng| {
+            group.shared.is_encrypted.set(true);
+            grow_with_faults(group, rng)
+        });
+        assert!(totals.unwrap_or_else(|error| panic!("seed {seed}: {error}")).snapshots >= 2);
+    }
 }

@@ -9,6 +9,7 @@ mod consensus;
 mod consensus_faults;
 mod destroy;
 mod edits;
+mod encryption;
 mod engine;
 mod eviction;
 mod expiry;

@@ -3,6 +3,7 @@
 
 #![deny(unsafe_code)]
 
+pub mod encryption;
 pub mod flush;
 pub mod journal;
 pub mod journal_file;

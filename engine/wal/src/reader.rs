@@ -10,8 +10,10 @@ use std::rc::Rc;
 use corering_base::error::{Error, Result};
 use corering_base::ids::Lsn;
 use corering_format::batch::{BATCH_HEADER_LEN, BatchHeader, DecodedHeader, Frames, decode_header, verify_body};
+use corering_runtime::cipher::Cipher;
 use corering_runtime::{AlignedBuf, BLOCK, Executor, IoBuf, IoOp};
 
+use super::encryption::plain_frames;
 use super::log_buffer::LogIdentity;
 use super::segments::Segment;
 
@@ -23,6 +25,7 @@ const READ_STEP: usize = 256 << 10;
 pub struct LogRange {
     pub segment: Segment,
     pub end: Lsn,
+    pub cipher: Option<Cipher>,
 }
 
 /// The result of reading the next batch.
@@ -41,12 +44,14 @@ pub struct LogReader {
     /// Buffered log bytes, starting at `bytes_at`.
     bytes: Vec<u8>,
     bytes_at: Lsn,
+    /// The last batch of an encrypted log, decrypted.
+    plain: Vec<u8>,
 }
 
 impl LogReader {
     pub fn new(executor: Rc<dyn Executor>, id: LogIdentity, ranges: VecDeque<LogRange>) -> LogReader {
         let at = ranges.front().map_or(Lsn::ZERO, |first| first.segment.base);
-        LogReader { executor, id, ranges, at, bytes: Vec::new(), bytes_at: at }
+        LogReader { executor, id, ranges, at, bytes: Vec::new(), bytes_at: at, plain: Vec::new() }
     }
 
     /// Starts at `at`: the start of a batch, or a later position that the log covers.
@@ -59,7 +64,7 @@ impl LogReader {
         while ranges.front().is_some_and(|range| range.end <= at) {
             ranges.pop_front();
         }
-        LogReader { executor, id, ranges, at, bytes: Vec::new(), bytes_at: at }
+        LogReader { executor, id, ranges, at, bytes: Vec::new(), bytes_at: at, plain: Vec::new() }
     }
 
     /// The LSN of the next batch.
@@ -93,7 +98,11 @@ impl LogReader {
         }
         let from = self.at.bytes_since(self.bytes_at) as usize;
         self.at = header.end();
-        Ok(ReadOutcome::Batch(Frames::from_verified_batch(&header, &self.bytes[from..from + header.len()])))
+        let frames = Frames::from_verified_batch(&header, &self.bytes[from..from + header.len()]);
+        let LogRange { segment, cipher, .. } = &self.ranges[0];
+        plain_frames(frames, cipher.as_ref(), self.id, &mut self.plain)
+            .map(ReadOutcome::Batch)
+            .map_err(|(lsn, bad)| Error::corrupt(segment.file.path(), segment.file_offset(lsn), bad.to_string()))
     }
 
     fn is_expected(&self, header: &BatchHeader) -> bool {

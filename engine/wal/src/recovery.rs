@@ -17,8 +17,10 @@ use corering_format::batch::{BATCH_HEADER_LEN, BatchHeader, Frames};
 use corering_format::frame;
 use corering_format::frame::{FRAME_HEADER_LEN, frame_len};
 use corering_format::segment::SEGMENT_HEADER_LEN;
+use corering_runtime::cipher::TRAILER_LEN;
 use corering_runtime::{AlignedBuf, BLOCK, Executor, File, IoBuf, IoOp};
 
+use super::encryption::RecordEncryptor;
 use super::log_buffer::BufferedBatch;
 use super::scan::{Apply, FileExtent, LogReport, LogScan, LogScanner, ReplayBounds, replay};
 use super::segment_marker::{MarkerFile, MarkerWrite};
@@ -124,7 +126,8 @@ impl RecoveredLog {
         settled: CommitTs,
         record: &[u8],
     ) -> Result<()> {
-        let len = frame_len(record.len());
+        let payload_len = record.len() + dir.fs.cipher().map_or(0, |_| TRAILER_LEN);
+        let len = frame_len(payload_len);
         let header = BatchHeader {
             db_id: dir.id.db_id,
             shard: dir.id.shard,
@@ -140,7 +143,11 @@ impl RecoveredLog {
         header.encode(&mut bytes);
         let frame = &mut bytes[BATCH_HEADER_LEN..BATCH_HEADER_LEN + len];
         frame[FRAME_HEADER_LEN..FRAME_HEADER_LEN + record.len()].copy_from_slice(record);
-        frame::finish(frame, record.len(), self.end.advance(BATCH_HEADER_LEN as u64), epoch);
+        let lsn = self.end.advance(BATCH_HEADER_LEN as u64);
+        if let Some(cipher) = dir.fs.cipher() {
+            RecordEncryptor::new(cipher, dir.id).encrypt_in_place(lsn, &mut frame[FRAME_HEADER_LEN..]);
+        }
+        frame::finish(frame, payload_len, lsn, epoch);
         let bounds = ReplayBounds { from: self.end, durable_floor: self.end, epoch };
         let repair = Repair { executor, dir, bounds, report: LogReport::default() };
         repair.ensure_space(&mut self.segments, &header).await?;

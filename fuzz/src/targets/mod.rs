@@ -11,6 +11,7 @@ mod compressed;
 mod copy_marker;
 mod der;
 mod edits;
+mod encryption;
 mod entry;
 mod entry_log;
 mod ephemeral;
@@ -68,6 +69,7 @@ pub const TARGETS: &[Target] = targets![
     copy_marker,
     der,
     edits,
+    encryption,
     entry,
     entry_log,
     ephemeral,

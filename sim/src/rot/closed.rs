@@ -10,7 +10,7 @@ use corering_engine::{
 };
 use corering_simulator::{Disk, Rng, Sim, SimConfig};
 
-use crate::support::text;
+use crate::support::{Storage, text};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const KEYS: u64 = 14;
@@ -24,6 +24,7 @@ pub struct ClosedDb {
     pub disk: Disk,
     pub expected: Contents,
     transaction: TransactionId,
+    storage: Storage,
 }
 
 /// Everything that can be read from the database.
@@ -38,8 +39,14 @@ pub struct Contents {
     fate: Option<CommitTs>,
 }
 
-pub fn options() -> Options {
-    Options { shards: Some(2), segment_bytes: 64 << 10, memtable_bytes: 64 << 10, ..Options::default() }
+pub fn options(storage: Storage) -> Options {
+    Options {
+        shards: Some(2),
+        segment_bytes: 64 << 10,
+        memtable_bytes: 64 << 10,
+        encryption_key: storage.key(),
+        ..Options::default()
+    }
 }
 
 fn name(key: u64) -> Vec<u8> {
@@ -59,11 +66,11 @@ fn keys_on_two_shards(client: &Client) -> [Vec<u8>; 2] {
 
 /// Builds two shards with several sorted runs, tombstones, values of all sizes and a trimmed log.
 /// Then adds everything that is not a plain value, and a cross-shard commit.
-pub fn build_closed_db() -> Result<ClosedDb, String> {
+pub fn build_closed_db(storage: Storage) -> Result<ClosedDb, String> {
     let sim = Sim::with(3, SimConfig::of_seed(3), Disk::new());
     let host = sim.host();
     let filled = sim.block_on(async move {
-        let engine = Engine::open_on(host, options()).await?;
+        let engine = Engine::open_on(host, options(storage)).await?;
         let client = engine.client();
         populate(&engine, &client).await?;
         let filled = add_all_kinds(&client).await?;
@@ -73,11 +80,14 @@ pub fn build_closed_db() -> Result<ClosedDb, String> {
     let (transaction, parts) = filled.map_err(text)?.map_err(text)?;
     let disk = sim.disk(|disk| disk.clone());
     sim.power_off();
-    if !parts.iter().all(|value| is_logged(&disk, value)) {
-        return Err("a part of the cross-shard commit is not in any log".to_owned());
+    if !parts.iter().all(|value| is_logged(&disk, value) == (storage == Storage::Plain)) {
+        return Err(
+            "a part of the cross-shard commit is missing from a plain log, or visible in an encrypted one".to_owned()
+        );
     }
     let reopened = Sim::with(3, SimConfig::of_seed(3), disk.clone());
-    let expected = reopened.block_on(read_contents(reopened.clone(), transaction)).map_err(text)?.map_err(text)?;
+    let expected =
+        reopened.block_on(read_contents(reopened.clone(), transaction, storage)).map_err(text)?.map_err(text)?;
     reopened.power_off();
     let is_complete = expected.sessions.len() == 1
         && expected.holds.len() == 1
@@ -87,7 +97,7 @@ pub fn build_closed_db() -> Result<ClosedDb, String> {
     if !is_complete || ![EPHEMERAL, EXPIRING].into_iter().all(has) || expected.values.len() < KEYS as usize {
         return Err(format!("the fixture is incomplete: {expected:?}"));
     }
-    Ok(ClosedDb { disk, expected, transaction })
+    Ok(ClosedDb { disk, expected, transaction, storage })
 }
 
 async fn populate(engine: &Engine, client: &Client) -> Result<(), Error> {
@@ -145,12 +155,12 @@ fn is_logged(disk: &Disk, bytes: &[u8]) -> bool {
 impl ClosedDb {
     /// Opens the possibly corrupted database on `sim` and reads everything.
     pub async fn read_contents(&self, sim: Sim) -> Result<Contents, Error> {
-        read_contents(sim, self.transaction).await
+        read_contents(sim, self.transaction, self.storage).await
     }
 }
 
-async fn read_contents(sim: Sim, transaction: TransactionId) -> Result<Contents, Error> {
-    let engine = Engine::open_on(sim.host(), options()).await?;
+async fn read_contents(sim: Sim, transaction: TransactionId, storage: Storage) -> Result<Contents, Error> {
+    let engine = Engine::open_on(sim.host(), options(storage)).await?;
     let contents = read_all(&engine.client(), transaction).await;
     let closed = engine.close_async().await;
     contents.and_then(|contents| closed.map(|()| contents))

@@ -8,14 +8,13 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use corering_engine::Error;
-use corering_engine::check::check_on;
 use corering_engine::format::batch::{BATCH_HEADER_LEN, DecodedHeader, decode_header};
 use corering_engine::runtime::BLOCK;
 use corering_simulator::{Disk, Rng, Sim};
 
 use super::world::World;
 use super::{Slot, close, open_once, verify};
-use crate::support::text;
+use crate::support::{check, text};
 
 /// A batch that a later batch of the same shard records as durable.
 struct DurableBatch {
@@ -78,7 +77,7 @@ pub fn corrupt_log(world: &World, seed: u64) -> Result<(), String> {
 /// damaged file.
 async fn open_and_verify(world: Rc<World>, path: String, mut rng: Rng) -> Result<bool, String> {
     let host = world.sim.host();
-    let report = check_on(host.clone(), &mut |_| ()).await.map_err(text)?;
+    let report = check(&host).await.map_err(text)?;
     match open_once(&world, &host, &mut rng).await {
         Ok(engine) => {
             let slot: Slot = Rc::new(RefCell::new(None));

@@ -22,7 +22,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::check::check_on;
 use corering_engine::runtime::Host;
 use corering_engine::{Engine, Error, Keyspace, Options, ScanRange, ShardId};
 use corering_simulator::{CrashKind, Disk, FaultRule, Phase, Rng, Sim, Stop};
@@ -37,11 +36,17 @@ use self::model::Model;
 use self::watches::WatchOracle;
 use self::world::{COUNTER_NAMES, COUNTERS, World};
 use crate::stats::RunStats;
-use crate::support::{check_closed, check_ignoring, text};
+use crate::support::{Storage, check, check_closed, check_ignoring, text};
 
 /// Runs one seed; a replay prints every event.
 pub fn run(seed: u64, replay: Option<&str>) -> Result<RunStats, String> {
+    run_on(Storage::Plain, seed, replay)
+}
+
+/// Like [`run`], with or without encryption.
+pub fn run_on(storage: Storage, seed: u64, replay: Option<&str>) -> Result<RunStats, String> {
     let mut config = SwarmConfig::from_seed(seed);
+    config.options.encryption_key = storage.key();
     config.machine.log = replay.is_some();
     let sim = Sim::with(seed, config.machine.clone(), Disk::new());
     let outcome = run_epochs(&sim, config, seed);
@@ -266,7 +271,7 @@ async fn open(world: &World, host: &Arc<dyn Host>, rng: &mut Rng) -> Result<Opti
     match open_once(world, host, rng).await {
         Ok(engine) => Ok(Some(engine)),
         Err(error) if world.names_silent_fault(&error, true) => {
-            let report = check_on(Arc::clone(host), &mut |_| ()).await;
+            let report = check(host).await;
             if report.is_ok_and(|report| report.is_clean()) {
                 return Err(format!("the open failed with '{error}', but the check finds no damage"));
             }

@@ -1,17 +1,25 @@
 //! A random sample of bit flips and block swaps in a closed database. `make sim` covers all of
 //! them.
 
+use corering_sim::Storage;
 use corering_sim::rot::{sample, swap_blocks_between_tables};
 
 #[test]
 fn bit_rot_is_harmless_or_reported_with_its_location() {
-    let [flips, swaps] = sample(0..600).unwrap();
+    let [flips, swaps] = sample(Storage::Plain, 0..600).unwrap();
     println!("{flips:?} {swaps:?}");
     assert!(flips.detected > 100 && swaps.detected > 50, "{flips:?} {swaps:?}");
 }
 
 #[test]
 fn a_block_of_another_shards_table_is_never_accepted() {
-    let swaps = swap_blocks_between_tables().unwrap();
+    let swaps = swap_blocks_between_tables(Storage::Plain).unwrap();
     assert!(swaps.detected >= 3, "data, index and footer: {swaps:?}");
+}
+
+#[test]
+fn bit_rot_in_an_encrypted_database_is_harmless_or_reported_as_damage() {
+    let [flips, swaps] = sample(Storage::Encrypted, 0..300).unwrap();
+    assert!(flips.detected > 50 && swaps.detected > 25, "{flips:?} {swaps:?}");
+    assert!(swap_blocks_between_tables(Storage::Encrypted).unwrap().detected >= 3);
 }

@@ -6,7 +6,7 @@ use corering_simulator::harness::seeds_from_env;
 #[test]
 fn every_result_matches_the_model_in_every_epoch() {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let chosen = ["swarm", "twice"].map(|name| find(name).expect("the scenario exists"));
+    let chosen = ["swarm", "twice", "encrypted-swarm"].map(|name| find(name).expect("the scenario exists"));
     let (stats, failures) = run_range(&chosen, seeds_from_env(0..400), threads, 1, |_, _| ());
     if let Some(failure) = failures.first() {
         panic!("{}", failure.message);

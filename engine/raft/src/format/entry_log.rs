@@ -15,12 +15,15 @@
 //! its first batch. Stale data in a recycled file is therefore never taken for a batch, and a
 //! missing batch is detected.
 //!
-//! The entries of a batch follow `prev`, and replace everything that the log had after it.
+//! The entries of a batch follow `prev`, and replace everything that the log had after it. In an
+//! encrypted log they form one envelope, whose context is the header from `segment` on.
 
 use std::ops::Range;
 
 use corering_format::damage::Damage;
+use corering_format::encrypted_record::NOT_AUTHENTIC;
 use corering_format::le::{Reader, fixed_u16, fixed_u32, fixed_u64, is_zero};
+use corering_runtime::cipher::{Cipher, Encryptor, Purpose, TRAILER_LEN};
 use corering_runtime::{AlignedBuf, BLOCK, IoBuf};
 
 use super::entry::{entry_len, put_entry, read_entry};
@@ -106,16 +109,32 @@ pub struct LogBatch {
 impl LogBatch {
     /// The length of a batch of these entries, rounded up to whole blocks.
     pub fn disk_len(entries: &[Entry]) -> usize {
-        (BATCH_HEADER_LEN + entries.iter().map(entry_len).sum::<usize>()).next_multiple_of(BLOCK)
+        LogBatch::disk_len_with(entries, None)
+    }
+
+    /// Like [`LogBatch::disk_len`], for a log that may be encrypted.
+    pub fn disk_len_with(entries: &[Entry], cipher: Option<&Cipher>) -> usize {
+        (BATCH_HEADER_LEN + cipher.map_or(0, |_| TRAILER_LEN) + entries.iter().map(entry_len).sum::<usize>())
+            .next_multiple_of(BLOCK)
     }
 
     /// Encodes the batch, padded to whole blocks.
     pub fn encode(&self) -> IoBuf {
+        self.encode_with(None)
+    }
+
+    /// Like [`LogBatch::encode`], for a log that may be encrypted.
+    pub fn encode_with(&self, encryptor: Option<&mut Encryptor>) -> IoBuf {
         let mut out = vec![0; 8];
         let numbers = [self.segment, self.number, self.prev.term.0, self.prev.index.0, self.commit_index.0];
         numbers.iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
         out.extend_from_slice(&(self.entries.len() as u32).to_le_bytes());
         self.entries.iter().for_each(|entry| put_entry(&mut out, entry));
+        if let Some(encryptor) = encryptor {
+            out.extend_from_slice(&[0; TRAILER_LEN]);
+            let (header, entries) = out.split_at_mut(BATCH_HEADER_LEN);
+            encryptor.renewed().encrypt_in_place(Purpose::RaftBatch, &header[BATCH_LEN.end..], entries);
+        }
         let len = out.len() as u32;
         out[BATCH_LEN].copy_from_slice(&len.to_le_bytes());
         let crc = crc32fast::hash(&out[BATCH_CRC.end..]);
@@ -129,6 +148,15 @@ impl LogBatch {
     /// Decodes the batch at the start of `bytes`, and returns it with its padded length. `None`: no
     /// batch of that segment with a valid checksum starts there.
     pub fn decode(bytes: &[u8], segment: u64) -> Option<Result<(LogBatch, usize), Damage>> {
+        LogBatch::decode_with(bytes, segment, None)
+    }
+
+    /// Like [`LogBatch::decode`], for a log that may be encrypted.
+    pub fn decode_with(
+        bytes: &[u8],
+        segment: u64,
+        cipher: Option<&Cipher>,
+    ) -> Option<Result<(LogBatch, usize), Damage>> {
         let header = bytes.get(..BATCH_HEADER_LEN)?;
         let len = fixed_u32(header, BATCH_LEN) as usize;
         if len < BATCH_HEADER_LEN || fixed_u64(header, BATCH_SEGMENT) != segment {
@@ -138,7 +166,14 @@ impl LogBatch {
         if crc32fast::hash(checked) != fixed_u32(header, BATCH_CRC) {
             return None;
         }
-        Some(read_batch(&bytes[..len]).map(|batch| (batch, len.next_multiple_of(BLOCK))))
+        let batch = match cipher {
+            None => read_batch(&bytes[..len]),
+            Some(cipher) => cipher
+                .decrypt(Purpose::RaftBatch, &header[BATCH_LEN.end..], &bytes[BATCH_HEADER_LEN..len])
+                .ok_or_else(|| Damage::new(0, NOT_AUTHENTIC))
+                .and_then(|entries| read_batch(&[header, &entries].concat())),
+        };
+        Some(batch.map(|batch| (batch, len.next_multiple_of(BLOCK))))
     }
 }
 

@@ -28,8 +28,10 @@ use corering_base::prefetch::prefetch_ahead;
 use corering_format::batch::{BATCH_HEADER_LEN, BatchHeader, batch_len};
 use corering_format::frame;
 use corering_format::frame::{FRAME_HEADER_LEN, frame_len};
+use corering_runtime::cipher::TRAILER_LEN;
 use corering_runtime::{AlignedBuf, IoBuf, SlotBuf};
 
+use super::encryption::RecordEncryptor;
 use super::log_buffer::{LogIdentity, SLOT_BATCH_AT, SLOTS, start_slot};
 use super::reader::LogRange;
 use super::segments::{Segment, SegmentDir, SegmentSet};
@@ -140,6 +142,9 @@ pub struct Log {
     settled: CommitTs,
     /// The copy detector's tick, which each batch carries.
     detector_tick: Arc<AtomicU32>,
+    encryptor: Option<Box<RecordEncryptor>>,
+    /// The bytes that `encryptor` adds to a record.
+    trailer_len: usize,
 }
 
 impl Log {
@@ -154,6 +159,8 @@ impl Log {
     ) -> Log {
         let trimmed = segments.first_lsn().min(applied);
         Log {
+            encryptor: dir.fs.cipher().map(|cipher| Box::new(RecordEncryptor::new(cipher, dir.id))),
+            trailer_len: dir.fs.cipher().map_or(0, |_| TRAILER_LEN),
             dir,
             epoch,
             marks: Watermarks::recovered(end, applied, trimmed),
@@ -230,6 +237,7 @@ impl Log {
         space_class: SpaceClass,
         fill: impl FnOnce(&mut [u8]),
     ) -> Result<Appended, AppendError> {
+        let payload_len = payload_len + self.trailer_len;
         let len = frame_len(payload_len);
         self.check_space(len, space_class)?;
         if let Some(open_batch) = &self.open_batch
@@ -249,8 +257,15 @@ impl Log {
         let at = SLOT_BATCH_AT + open_batch.used;
         let frame = &mut open_batch.slot[at..at + len];
         prefetch_ahead(frame.as_ptr(), len);
-        fill(&mut frame[FRAME_HEADER_LEN..]);
-        frame::finish(frame, payload_len, open_batch.lsn.advance(open_batch.used as u64), self.epoch);
+        fill(match &mut self.encryptor {
+            None => &mut frame[FRAME_HEADER_LEN..],
+            Some(encryptor) => encryptor.scratch(payload_len),
+        });
+        let lsn = open_batch.lsn.advance(open_batch.used as u64);
+        if let Some(encryptor) = &mut self.encryptor {
+            encryptor.encrypt_scratch(lsn, &mut frame[FRAME_HEADER_LEN..]);
+        }
+        frame::finish(frame, payload_len, lsn, self.epoch);
         open_batch.used += len;
         open_batch.frames += 1;
         let end = open_batch.lsn.advance(open_batch.used as u64);
@@ -260,7 +275,7 @@ impl Log {
 
     /// Whether a record of `payload_len` bytes would be accepted now.
     pub fn can_append(&mut self, payload_len: usize, space_class: SpaceClass) -> Result<(), AppendError> {
-        let len = frame_len(payload_len);
+        let len = frame_len(payload_len + self.trailer_len);
         self.check_space(len, space_class)?;
         if self.open_batch.as_ref().is_some_and(|b| b.used + len <= b.slot.len() - SLOT_BATCH_AT) {
             return Ok(());
@@ -287,7 +302,10 @@ impl Log {
         let len = frame_len(payload_len);
         let mut buf = AlignedBuf::zeroed(batch_len(len));
         let frame = &mut buf[BATCH_HEADER_LEN..BATCH_HEADER_LEN + len];
-        fill(&mut frame[FRAME_HEADER_LEN..]);
+        fill(&mut frame[FRAME_HEADER_LEN..len - self.trailer_len]);
+        if let Some(encryptor) = &mut self.encryptor {
+            encryptor.encrypt_in_place(lsn.advance(BATCH_HEADER_LEN as u64), &mut frame[FRAME_HEADER_LEN..]);
+        }
         frame::finish(frame, payload_len, lsn.advance(BATCH_HEADER_LEN as u64), self.epoch);
         let header = self.batch_header(lsn, len, 1);
         let previous = self.exact_end.unwrap_or(lsn);
@@ -351,9 +369,10 @@ impl Log {
 
     /// The readable ranges of the log, oldest first: complete, durable batches.
     pub fn durable_ranges(&self) -> Vec<LogRange> {
-        let sealed =
-            self.segments.sealed.iter().map(|segment| LogRange { segment: segment.clone(), end: segment.end() });
-        let active = LogRange { segment: self.segments.active.clone(), end: self.marks.durable() };
+        let range =
+            |segment: &Segment, end| LogRange { segment: segment.clone(), end, cipher: self.dir.fs.cipher().cloned() };
+        let sealed = self.segments.sealed.iter().map(|segment| range(segment, segment.end()));
+        let active = range(&self.segments.active, self.marks.durable());
         sealed.chain([active]).collect()
     }
 

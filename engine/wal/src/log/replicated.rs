@@ -47,6 +47,8 @@ impl Log {
         // entry.
         self.in_flight = true;
         self.journal_part_max = usize::MAX;
+        // A replica's log buffer is private memory, and the Raft log encrypts what it stores.
+        (self.encryptor, self.trailer_len) = (None, 0);
     }
 
     /// From now on puts draw on this quota.

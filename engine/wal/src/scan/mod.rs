@@ -20,6 +20,7 @@ use corering_runtime::{Executor, File};
 pub use files::SegmentFiles;
 use readahead::SegmentReader;
 
+use super::encryption::plain_frames;
 use super::segment_marker;
 use super::segments::{PreallocatedSegment, Segment, SegmentDir};
 
@@ -164,7 +165,9 @@ pub fn replay(
     apply: &mut Apply<'_>,
 ) -> Result<()> {
     let bytes_remaining = limit.0.saturating_sub(header.end().0);
-    apply(Frames::from_verified_batch(header, bytes), bytes_remaining).map_err(|(lsn, bad)| {
+    let mut plain = Vec::new();
+    let frames = plain_frames(Frames::from_verified_batch(header, bytes), dir.fs.cipher(), dir.id, &mut plain);
+    frames.and_then(|frames| apply(frames, bytes_remaining)).map_err(|(lsn, bad)| {
         let path = dir.full_path(&dir.file_path(segment.sequence));
         Error::corrupt(path, segment.file_offset(lsn), bad.to_string())
     })?;

@@ -1,0 +1,189 @@
+//! Encryption at rest: creates, unlocks and rotates a directory's keyring.
+//!
+//! Set [`Options::encryption_key`] to create or open an encrypted database.
+//!
+//! Guards: the keyring is durable before anything is encrypted with it, and is never created next
+//! to existing data. A wrong key changes nothing.
+//! Crash leaves: see docs/internals/encryption.md.
+
+use std::path::Path;
+use std::sync::Arc;
+
+pub use corering_base::encryption_key::{EncryptionKey, KeyMismatch};
+use corering_base::error::{Error, Result};
+use corering_base::layout::{KEYRING_FILE, SUPERBLOCK_FILE, TopEntry};
+use corering_base::options::Options;
+use corering_format::keyring::{Keyring, Keys};
+use corering_format::mirror_file::MirrorFile;
+use corering_runtime::cipher::Cipher;
+use corering_runtime::host::Machine;
+use corering_runtime::{Fs, Host};
+
+use crate::backup::{is_backup, list, lock, read_backup_root};
+use crate::shard::recover::sync_dir;
+
+/// Returns a host that reads and writes the existing database or backup in `host`'s directory.
+/// Pass it to functions such as [`check_on`](crate::check::check_on). Changes nothing.
+///
+/// Fails with an error for which [`Error::is_wrong_key`] holds unless `key` is the directory's
+/// master key, or is `None` for a directory that is not encrypted.
+pub fn unlock(host: Arc<dyn Host>, key: Option<&EncryptionKey>) -> Result<Arc<dyn Host>> {
+    match key {
+        Some(key) if host.fs().cipher().is_none() => Ok(attach(&host, &open_keyring(&host, key)?)),
+        _ => check_unlocked(&host.fs()).map(|()| host),
+    }
+}
+
+/// Like [`unlock`], for a directory of this machine.
+pub fn unlock_dir(dir: &Path, key: Option<&EncryptionKey>) -> Result<Arc<dyn Host>> {
+    unlock(Arc::new(Machine::new(dir, false)?), key)
+}
+
+/// Like [`unlock`], for a writer. It creates the keyring in a directory without data, and repairs
+/// a damaged copy of an existing one. The directory must not be in use.
+pub fn unlock_or_create(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Arc<dyn Host>> {
+    let fs = host.fs();
+    let _lock = lock(&fs)?;
+    crate::destroy::check_not_destroyed(&fs)?;
+    if read_keyring(&fs)?.is_none() && !has_data(&fs)? {
+        return create_keyring(host, key);
+    }
+    let keys = open_keyring(host, key)?;
+    // Its writer may have been killed before the sync.
+    MirrorFile::load(&fs, Path::new(KEYRING_FILE))?;
+    Ok(attach(host, &keys))
+}
+
+/// Replaces the master key of the closed database or the backup in `dir`. Only the keyring is
+/// written. After a crash one of the two keys fits, and the same call completes the rotation.
+pub fn rotate_key(dir: &Path, old: &EncryptionKey, new: &EncryptionKey) -> Result<()> {
+    rotate_key_on(&(Arc::new(Machine::new(dir, false)?) as _), old, new)
+}
+
+/// Like [`rotate_key`], for the directory of a real or simulated host.
+pub fn rotate_key_on(host: &Arc<dyn Host>, old: &EncryptionKey, new: &EncryptionKey) -> Result<()> {
+    let open = || open_keyring(host, old).or_else(|_| open_keyring(host, new));
+    // Check before locking, which creates a file.
+    open()?;
+    let _lock = lock(&host.fs())?;
+    save_keys(host, new, &open()?)
+}
+
+/// Returns the cipher for files that never leave the directory.
+#[doc(hidden)]
+pub fn local_cipher(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Cipher> {
+    Ok(Cipher::new(&open_keyring(host, key)?.local, host))
+}
+
+/// Gives a new replica's directory the data key in its leader's keyring. Unless the directory has
+/// that key already, it must hold no data, and both keyrings must have the master key `key`.
+pub fn adopt_data_key(host: &Arc<dyn Host>, key: &EncryptionKey, leader: &Keyring) -> Result<()> {
+    let (fs, own) = (host.fs(), open_keyring(host, key)?);
+    if leader.data_key_id() == Cipher::new(&own.data, host).key_id() {
+        return Ok(());
+    }
+    let _lock = lock(&fs)?;
+    if has_data(&fs)? {
+        return Err(Error::invalid(format!("{} holds the data of another cluster", fs.root().display())));
+    }
+    let shared = leader.open(&Cipher::new(key, host)).ok_or_else(|| KeyMismatch::Wrong.error("the leader".as_ref()))?;
+    save_keys(host, key, &Keys { data: shared.data, local: own.local })
+}
+
+/// Reads a directory's keyring, which is still encrypted with the master key.
+pub fn read_keyring(fs: &Arc<dyn Fs>) -> Result<Option<Keyring>> {
+    let path = Path::new(KEYRING_FILE);
+    let record = if has_keyring(fs)? { MirrorFile::peek(fs, path)? } else { None };
+    let keyring = record.map(|bytes| Keyring::decode(&bytes)).transpose();
+    keyring.map_err(|damage| Error::Incompatible { path: fs.root().join(path), what: damage.what })
+}
+
+/// Returns the host on which to open a database with these options.
+pub(crate) fn host_for(host: Arc<dyn Host>, options: &Options) -> Result<Arc<dyn Host>> {
+    let fs = host.fs();
+    let Some(key) = options.encryption_key.as_ref().filter(|_| fs.cipher().is_none()) else { return Ok(host) };
+    options.check()?;
+    let is_writable = !is_backup(&fs)? && (options.create_if_missing || has_data(&fs)?);
+    if is_writable { unlock_or_create(&host, key) } else { unlock(host, Some(key)) }
+}
+
+/// Fails for an encrypted directory that was not unlocked.
+pub(crate) fn check_unlocked(fs: &Arc<dyn Fs>) -> Result<()> {
+    if fs.cipher().is_none() && has_keyring(fs)? { Err(KeyMismatch::Missing.error(&fs.root())) } else { Ok(()) }
+}
+
+/// Gives a locked directory new keys, and returns the host that uses them.
+pub(crate) fn create_keyring(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Arc<dyn Host>> {
+    let random_key = || EncryptionKey::new(std::array::from_fn(|_| host.random_u64() as u8));
+    let keys = Keys { data: random_key(), local: random_key() };
+    save_keys(host, key, &keys).map(|()| attach(host, &keys))
+}
+
+/// Gives a locked directory the keyring of the unlocked `from`, or none if that is not encrypted.
+pub(crate) fn copy_keyring(from: &Arc<dyn Fs>, to: &Arc<dyn Fs>) -> Result<()> {
+    match from.cipher() {
+        Some(_) => save_keyring(to, &read_keyring(from)?.ok_or_else(|| lost_keyring_error(from))?),
+        None => remove_keyring(to),
+    }
+}
+
+pub(crate) fn remove_keyring(fs: &Arc<dyn Fs>) -> Result<()> {
+    if !has_keyring(fs)? {
+        return Ok(());
+    }
+    fs.remove_file(Path::new(KEYRING_FILE))
+        .map_err(|error| Error::io("remove", fs.root().join(KEYRING_FILE), error))?;
+    sync_dir(fs, Path::new(""))
+}
+
+pub(crate) fn has_keyring(fs: &Arc<dyn Fs>) -> Result<bool> {
+    fs.exists(Path::new(KEYRING_FILE)).map_err(|error| Error::io("look for", fs.root().join(KEYRING_FILE), error))
+}
+
+fn has_data(fs: &Arc<dyn Fs>) -> Result<bool> {
+    let is_data = |name: &String| {
+        matches!(TopEntry::parse(name), Some(TopEntry::Superblock | TopEntry::Shard(_) | TopEntry::Member))
+    };
+    Ok(list(fs, "")?.iter().any(is_data) || is_backup(fs)?)
+}
+
+fn attach(host: &Arc<dyn Host>, keys: &Keys) -> Arc<dyn Host> {
+    Cipher::new(&keys.data, host).attach_to_host(host)
+}
+
+fn open_keyring(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Keys> {
+    let fs = host.fs();
+    if let Some(keyring) = read_keyring(&fs)? {
+        return keyring.open(&Cipher::new(key, host)).ok_or_else(|| KeyMismatch::Wrong.error(&fs.root()));
+    }
+    if !has_data(&fs)? {
+        return Err(Error::invalid(format!("{} holds no database", fs.root().display())));
+    }
+    let root_error = match is_backup(&fs)? {
+        true => read_backup_root(&fs).err(),
+        false => MirrorFile::peek(&fs, Path::new(SUPERBLOCK_FILE)).err(),
+    };
+    let is_encrypted = has_keyring(&fs)? || root_error.is_some_and(|error| error.is_wrong_key());
+    Err(if is_encrypted { lost_keyring_error(&fs) } else { KeyMismatch::NotEncrypted.error(&fs.root()) })
+}
+
+fn lost_keyring_error(fs: &Arc<dyn Fs>) -> Error {
+    Error::corrupt(fs.root().join(KEYRING_FILE), 0, "the keyring is missing or empty; copy it from a backup")
+}
+
+fn save_keys(host: &Arc<dyn Host>, key: &EncryptionKey, keys: &Keys) -> Result<()> {
+    save_keyring(&host.fs(), &Keyring::new(&Cipher::new(key, host), keys, Cipher::new(&keys.data, host).key_id()))
+}
+
+fn save_keyring(fs: &Arc<dyn Fs>, keyring: &Keyring) -> Result<()> {
+    let path = Path::new(KEYRING_FILE);
+    let mut mirror = match has_keyring(fs)?.then(|| MirrorFile::load(fs, path)) {
+        Some(Ok((mirror, Some(_)))) => mirror,
+        None | Some(Ok((_, None)) | Err(Error::Corrupt { .. })) => {
+            remove_keyring(fs)?;
+            MirrorFile::create(fs, path)?
+        }
+        Some(Err(error)) => return Err(error),
+    };
+    mirror.save(keyring.bytes())
+}
