@@ -31,6 +31,7 @@ fn main() {
         Some(("backup", matches)) => backup::run_backup(matches),
         Some(("restore", matches)) => backup::run_restore(matches),
         Some(("salvage", matches)) => salvage::run(matches),
+        Some(("encryption", matches)) => cli::encryption::run(matches),
         Some(("cache", matches)) => cache::run(matches),
         Some(("locks", matches)) => locks::run(matches),
         Some(("queues", matches)) => cli::services::run_queues(matches),
@@ -53,8 +54,9 @@ fn main() {
 
 fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
     let file = matches.get_one::<PathBuf>("config").cloned();
-    let config::LoadedSettings { settings, warnings } =
+    let config::LoadedSettings { mut settings, warnings } =
         config::load(file.as_deref(), utf8_variables(), cli::flags_given(matches)).map_err(Failure::usage)?;
+    settings.load_encryption_key()?;
     if matches.get_flag("check") {
         // Warnings first: they may explain an error.
         warnings.iter().try_for_each(|warning| exit::print(format_args!("warning: {warning}\n")))?;

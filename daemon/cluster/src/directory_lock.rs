@@ -6,45 +6,49 @@
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use corering_engine::layout::{NODE_FILE, UNFINISHED_NODE_FILE};
 use corering_exec::exit::{self, Failure};
 
+use super::node_dir::NodeDir;
+
 pub struct DirectoryLock {
-    dir: PathBuf,
+    dir: NodeDir,
     _file: File,
 }
 
 impl DirectoryLock {
     /// Locks a directory that has the file `node`.
-    pub fn acquire(dir: &Path) -> Result<DirectoryLock, Failure> {
+    pub fn acquire(dir: &NodeDir) -> Result<DirectoryLock, Failure> {
         let file = open_locked(OpenOptions::new().read(true), &dir.join(NODE_FILE));
-        Ok(DirectoryLock { dir: dir.to_owned(), _file: file.map_err(|error| failure(dir, error))? })
+        Ok(DirectoryLock { dir: dir.clone(), _file: file.map_err(|error| failure(dir, error))? })
     }
 
     /// Replaces the file `node`, atomically and durably.
     pub(super) fn replace_node_file(&mut self, content: &[u8]) -> Result<(), Failure> {
+        let content = &self.dir.encode_node_file(content)?;
         let mut replace = || {
             let file = write_unfinished(&self.dir, content)?;
             std::fs::rename(self.dir.join(UNFINISHED_NODE_FILE), self.dir.join(NODE_FILE))?;
             self._file = file;
-            File::open(&self.dir)?.sync_all()
+            File::open(&*self.dir)?.sync_all()
         };
         replace().map_err(|error| failure(&self.dir, error))
     }
 }
 
 /// Creates the file `node`, unless another process is doing or has done so.
-pub(super) fn create_node_file(dir: &Path, content: &[u8]) -> Result<(), Failure> {
+pub(super) fn create_node_file(dir: &NodeDir, content: &[u8]) -> Result<(), Failure> {
+    dir.create()?;
+    let content = &dir.encode_node_file(content)?;
     let create = || {
-        std::fs::create_dir_all(dir)?;
         let _locked = write_unfinished(dir, content)?;
         if dir.join(NODE_FILE).exists() {
             return Err(TryLockError::WouldBlock.into());
         }
         std::fs::rename(dir.join(UNFINISHED_NODE_FILE), dir.join(NODE_FILE))?;
-        File::open(dir)?.sync_all()
+        File::open(&**dir)?.sync_all()
     };
     create().map_err(|error| failure(dir, error))
 }

@@ -5,7 +5,6 @@
 //! changes.
 
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 
 use aws_lc_rs::rand::{self, SystemRandom};
@@ -17,6 +16,7 @@ use serde_json::{Value, json};
 
 use super::catalog::Snapshot;
 use super::directory_lock::{DirectoryLock, create_node_file};
+use super::node_dir::NodeDir;
 use super::node_info::NodeInfo;
 use super::removals::Removals;
 use super::tls::NodeTls;
@@ -65,11 +65,11 @@ pub fn new_key() -> io::Result<Vec<u8>> {
 
 impl NodeIdentity {
     /// Loads the directory's identity. Creates and saves one if there is none.
-    pub fn load_or_create(dir: &Path) -> Result<NodeIdentity, Failure> {
+    pub fn load_or_create(dir: &NodeDir) -> Result<NodeIdentity, Failure> {
         let path = dir.join(NODE_FILE);
         let failed = |error: io::Error| Failure::new(exit::DISK, format!("{}: {error}", path.display()));
         match std::fs::read(&path) {
-            Ok(bytes) => NodeIdentity::parse(&bytes).ok_or_else(|| {
+            Ok(bytes) => NodeIdentity::parse(&dir.decode_node_file(bytes)?).ok_or_else(|| {
                 Failure::new(exit::DAMAGED, format!("{} does not contain a valid node key", path.display()))
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -91,7 +91,7 @@ impl NodeIdentity {
     }
 
     /// Like [`NodeIdentity::load_or_create`], for the one process that may change the directory.
-    pub(super) fn lock_and_load(dir: &Path) -> Result<(DirectoryLock, NodeIdentity), Failure> {
+    pub(super) fn lock_and_load(dir: &NodeDir) -> Result<(DirectoryLock, NodeIdentity), Failure> {
         NodeIdentity::load_or_create(dir)?;
         Ok((DirectoryLock::acquire(dir)?, NodeIdentity::load_or_create(dir)?))
     }
@@ -149,13 +149,16 @@ mod tests {
     #[test]
     fn the_node_key_is_persistent_and_private() {
         let dir = tempfile::tempdir().unwrap();
-        let created = NodeIdentity::load_or_create(dir.path()).unwrap();
-        let loaded = NodeIdentity::load_or_create(dir.path()).unwrap();
+        let created = NodeIdentity::load_or_create(&NodeDir::new(dir.path(), None)).unwrap();
+        let loaded = NodeIdentity::load_or_create(&NodeDir::new(dir.path(), None)).unwrap();
         assert_eq!((created.key, created.secret), (loaded.key, loaded.secret));
         let path = dir.path().join(NODE_FILE);
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         std::fs::write(&path, "{}").unwrap();
-        assert_eq!(NodeIdentity::load_or_create(dir.path()).err().map(|failure| failure.status), Some(exit::DAMAGED));
+        assert_eq!(
+            NodeIdentity::load_or_create(&NodeDir::new(dir.path(), None)).err().map(|failure| failure.status),
+            Some(exit::DAMAGED)
+        );
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use corering_engine::layout::{
-    LOCK_FILE, MEMBER_FILE, NODE_FILE, RESTORING_FILE, SUPERBLOCK_FILE, UNFINISHED_NODE_FILE,
+    KEYRING_FILE, LOCK_FILE, MEMBER_FILE, NODE_FILE, RESTORING_FILE, SUPERBLOCK_FILE, UNFINISHED_NODE_FILE,
 };
 use corering_engine::raft::{Algorithm, Bootstrap, FeatureLevel, LogId, Member, RaftGroup as _, ReplicaId};
 use corering_engine::replication::{has_replica, make_standalone, receive_snapshot};
@@ -33,6 +33,7 @@ use super::identity::{NodeIdentity, Secret, random_bytes, unhex};
 use super::invitation::{Invitation, invite, is_address, ticket};
 use super::listener::set_timeouts;
 use super::node::Node;
+use super::node_dir::NodeDir;
 use super::node_info::{NodeInfo, VERSION, format_address};
 use super::peers::CONNECT_TIMEOUT;
 use super::removals::Removals;
@@ -81,13 +82,13 @@ impl AdvertisedAddresses {
 }
 
 /// Whether the directory belongs to a cluster node, even if its replica is incomplete.
-pub fn is_node(dir: &Path) -> Result<bool, Failure> {
+pub fn is_node(dir: &NodeDir) -> Result<bool, Failure> {
     Ok(dir.join(MEMBER_FILE).exists()
         || dir.join(NODE_FILE).exists() && !NodeIdentity::load_or_create(dir)?.peers.is_empty())
 }
 
 /// Rejects a directory that must not be started as a node. Does not modify it.
-pub fn check_directory(dir: &Path) -> Result<(), Failure> {
+pub fn check_directory(dir: &NodeDir) -> Result<(), Failure> {
     if is_node(dir)? {
         return if NodeIdentity::load_or_create(dir)?.is_removed { Err(Failure::usage(REMOVED)) } else { Ok(()) };
     }
@@ -102,11 +103,11 @@ pub fn check_directory(dir: &Path) -> Result<(), Failure> {
 }
 
 /// Whether the directory has no usable replica and needs a snapshot from another node.
-pub fn must_join(dir: &Path) -> Result<bool, Failure> {
+pub fn must_join(dir: &NodeDir) -> Result<bool, Failure> {
     if !dir.join(NODE_FILE).exists() {
         return Ok(true);
     }
-    let host: Arc<dyn Host> = Arc::new(Machine::new(dir, false)?);
+    let host = dir.host()?;
     Ok(NodeIdentity::load_or_create(dir)?.needs_rebuild || !has_replica(&host)?)
 }
 
@@ -121,25 +122,25 @@ fn new_replica_id() -> ReplicaId {
 }
 
 /// The invitation for the cluster that this directory is about to bootstrap.
-pub fn first_invitation(dir: &Path, addresses: &AdvertisedAddresses) -> Result<String, Failure> {
+pub fn first_invitation(dir: &NodeDir, addresses: &AdvertisedAddresses) -> Result<String, Failure> {
     let identity = NodeIdentity::load_or_create(dir)?;
     let info = addresses.node_info(addresses.host()?, &identity.tls()?);
     Ok(invite(&info.cluster_address, &info.key, &identity.secret))
 }
 
 /// Makes the closed database in `dir` the first replica of a new cluster.
-pub fn bootstrap_cluster(dir: &Path, addresses: &AdvertisedAddresses, algorithm: Algorithm) -> Result<(), Failure> {
+pub fn bootstrap_cluster(dir: &NodeDir, addresses: &AdvertisedAddresses, algorithm: Algorithm) -> Result<(), Failure> {
     let identity = NodeIdentity::load_or_create(dir)?;
     let info = addresses.node_info(addresses.host()?, &identity.tls()?);
     let id = new_replica_id();
     let member = Member { id, node: NodeId(0), is_voter: true, metadata: info.to_bytes().into() };
     let bootstrap =
         Bootstrap { cluster: cluster_id(&identity.secret), id, members: vec![member], last_included: LogId::default() };
-    Ok(bootstrap.create_with(&Machine::new(dir, false)?.fs(), algorithm)?)
+    Ok(bootstrap.create_with(&dir.host()?.fs(), algorithm)?)
 }
 
 fn check_empty(dir: &Path) -> Result<(), Failure> {
-    const ALLOWED_FILES: [&str; 4] = [LOCK_FILE, NODE_FILE, UNFINISHED_NODE_FILE, RESTORING_FILE];
+    const ALLOWED_FILES: [&str; 5] = [KEYRING_FILE, LOCK_FILE, NODE_FILE, UNFINISHED_NODE_FILE, RESTORING_FILE];
     let failed = |error| Failure::new(exit::DISK, format!("{}: {error}", dir.display()));
     for entry in std::fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
@@ -214,7 +215,7 @@ fn resolve_invitation(
 /// Joins the cluster and receives a snapshot from the leader. `join` and `shared_secret` are for a
 /// directory that does not know its cluster yet. Returns false if `should_stop` interrupted it.
 pub fn join(
-    dir: &Path,
+    dir: &NodeDir,
     addresses: &AdvertisedAddresses,
     join: &str,
     shared_secret: Option<&SharedSecret>,
@@ -244,7 +245,7 @@ pub fn join(
     let (mut deadline, mut attempt, mut last_logged) = (Instant::now() + JOIN_TIMEOUT, 0, String::new());
     loop {
         let target = &targets[attempt % targets.len()];
-        let failure = match request_join(target, addresses, &tls, &identity, protection) {
+        let failure = match request_join(dir, target, addresses, &tls, &identity, protection) {
             Ok((stream, reply)) => match reply.get("ask").and_then(NodeInfo::from_json) {
                 Some(leader) => {
                     let ticket = target.ticket.clone();
@@ -256,6 +257,7 @@ pub fn join(
                 }
                 None => {
                     let algorithm = algorithm_of(&reply)?;
+                    dir.adopt_data_key(&reply)?;
                     let member =
                         apply_join_reply(&mut identity, &reply, addresses, &tls, &stream).ok_or_else(|| {
                             Failure::new(exit::DISK, "cannot parse the leader's reply to the join request")
@@ -307,6 +309,7 @@ pub fn join(
 }
 
 fn request_join(
+    dir: &NodeDir,
     target: &JoinTarget,
     addresses: &AdvertisedAddresses,
     tls: &NodeTls,
@@ -324,6 +327,7 @@ fn request_join(
     let request = json!({
         "want": "join", "ticket": target.ticket, "proofs": proofs, "about": info.to_json(), "protection": protection.to_json(),
         "feature_level": FeatureLevel::CURRENT.0,
+        "encrypted": dir.is_encrypted(),
     });
     let reply = protocol::call(&mut stream, &request)?;
     set_timeouts(stream.get_ref(), None)?;
@@ -415,7 +419,7 @@ fn try_update_info(node: &Node, info: &NodeInfo) -> bool {
 }
 
 /// Converts the directory of a stopped node into a standalone database. The node never rejoins.
-pub fn convert_to_standalone(dir: &Path) -> Result<(), Failure> {
+pub fn convert_to_standalone(dir: &NodeDir) -> Result<(), Failure> {
     if !dir.join(NODE_FILE).exists() {
         return Err(Failure::usage(format!("{} is not the directory of a cluster node", dir.display())));
     }
@@ -430,12 +434,12 @@ pub fn convert_to_standalone(dir: &Path) -> Result<(), Failure> {
 
 /// Runs `work` for the directory on a new thread that belongs to no shard.
 fn run_on_thread(
-    dir: &Path,
+    dir: &NodeDir,
     name: &str,
     work: impl FnOnce(Arc<dyn Host>, Rc<dyn Executor>) -> LocalFuture<'static, Result<(), Error>> + Send + 'static,
 ) -> Result<(), Error> {
     let machine = Machine::new(dir, false)?;
-    let host: Arc<dyn Host> = Arc::new(Machine::new(dir, false)?);
+    let host = dir.host()?;
     let (sender, receiver) = mpsc::sync_channel(1);
     let thread = machine.start_thread(name, move |executor| {
         Box::pin(async move {
@@ -449,7 +453,7 @@ fn run_on_thread(
 }
 
 fn install_snapshot(
-    dir: &Path,
+    dir: &NodeDir,
     member: Member,
     stream: OutgoingStream,
     cluster: u64,

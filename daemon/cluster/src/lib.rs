@@ -26,6 +26,7 @@ pub mod listener;
 pub mod members;
 pub mod monitor;
 pub mod node;
+pub mod node_dir;
 pub mod node_info;
 pub mod notifier;
 pub mod operator;

@@ -195,6 +195,7 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
     if level < FeatureLevel::RAFT_RS {
         return Err(json!({ "wait": UPGRADE_IN_PROGRESS }));
     }
+    let keyring = super::node_dir::keyring_for_join(node.keyring.as_ref(), request)?;
     let number = node.peers.node_id_by_key(key);
     let required = node.peers.access.get().protection();
     let shortfall = Protection::from_json(&request["protection"]).and_then(|offered| offered.shortfall(required));
@@ -212,6 +213,7 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
         "secret": hex(&node.peers.first_secret),
         "removals": node.peers.removals().to_json(),
         "consensus": algorithm.name(),
+        "keyring": keyring,
         "node": number.0,
         "peers": peers,
     });

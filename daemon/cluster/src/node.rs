@@ -8,12 +8,13 @@
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
+use corering_engine::encryption::read_keyring;
+use corering_engine::format::keyring::Keyring;
 use corering_engine::pending::pending;
 use corering_engine::raft::format::peer::may_overtake;
 use corering_engine::raft::protocol::UPGRADE_IN_PROGRESS;
@@ -41,6 +42,7 @@ use super::chunks::FramedChunks;
 use super::identity::NodeIdentity;
 use super::invitation::invite;
 use super::leadership_transfer::{self, ReleaseClients};
+use super::node_dir::NodeDir;
 use super::node_info::{NodeInfo, may_vote};
 use super::peers::PeerDirectory;
 use super::shared_secret::SharedSecret;
@@ -68,7 +70,7 @@ pub struct Upstream {
 
 /// The arguments of [`Node::start`].
 pub struct NodeConfig {
-    pub dir: PathBuf,
+    pub dir: NodeDir,
     pub options: Options,
     pub failover: Duration,
     pub leases: bool,
@@ -95,6 +97,8 @@ pub struct Node {
     pub relayed: Mutex<HashSet<String>>,
     pub link_handler: std::sync::OnceLock<super::forwarding::LinkHandler>,
     pub(super) control: ControlSender,
+    /// For joining nodes, if the cluster is encrypted.
+    pub(super) keyring: Option<Keyring>,
     is_removed: AtomicBool,
     /// Snapshots that this node is sending, with the number and the client address of each
     /// receiver.
@@ -145,7 +149,8 @@ impl Node {
         let (catalog, catalog_workers) = Catalog::new(Arc::clone(&peer_directory), saved_catalog);
         let links = Arc::new(PeerLinks::new(Arc::clone(&peer_directory) as Arc<dyn Dial>, may_overtake));
         let machine = Arc::new(Machine::new(&dir, false)?);
-        let host: Arc<dyn Host> = Arc::clone(&machine) as Arc<dyn Host>;
+        let host = dir.unlock(Arc::clone(&machine) as Arc<dyn Host>)?;
+        let keyring = read_keyring(&host.fs())?;
         let (signals, (sender, receiver), (end, ended)) =
             (Arc::<NodeSignals>::default(), mpsc::sync_channel(1), mpsc::channel());
         let voter_policy = VoterPolicy { voters: voter_count.into(), may_vote };
@@ -201,6 +206,7 @@ impl Node {
             relayed: Mutex::default(),
             link_handler: Default::default(),
             control: own_control,
+            keyring,
             is_removed: AtomicBool::new(false),
             transfers: Mutex::default(),
             this: Weak::clone(this),

@@ -256,7 +256,12 @@ mod tests {
     fn nodes_authenticate_each_other_by_key() {
         let [a, b] = [(), ()].map(|()| {
             let dir = tempfile::tempdir().unwrap();
-            Arc::new(NodeTls::new(&NodeIdentity::load_or_create(dir.path()).unwrap().key).unwrap())
+            Arc::new(
+                NodeTls::new(
+                    &NodeIdentity::load_or_create(&crate::node_dir::NodeDir::new(dir.path(), None)).unwrap().key,
+                )
+                .unwrap(),
+            )
         });
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();

@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use corering_engine::backup::Backup;
 use corering_engine::layout::SUPERBLOCK_FILE;
-use corering_engine::{BackupOptions, Engine, Error, Options, RestoreOptions, backup};
+use corering_engine::{BackupOptions, EncryptionKey, Engine, Error, Options, RestoreOptions, backup};
 use corering_exec::config::Settings;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 use rustix::fs::Access;
 use serde_json::{Value, json};
 
+use crate::cli::encryption;
 use crate::directories;
 use crate::server::backups;
 use crate::timestamp::{format_timestamp, parse_timestamp};
@@ -40,6 +41,7 @@ pub fn backup_command() -> Command {
                 .action(ArgAction::SetTrue)
                 .help("Replace the backup in DEST even if it is of another database"),
         )
+        .arg(encryption::key_flag())
         .arg(json_flag())
         .after_help(
             "If a server has DIR open, it creates the backup itself. Backups are incremental: data that an earlier backup in DEST \
@@ -67,6 +69,7 @@ pub fn restore_command() -> Command {
                 .requires("log")
                 .help("Stop the replay at this time: 2026-01-31T14:05:09Z (or +02:00), or Unix time in seconds"),
         )
+        .arg(encryption::key_flag())
         .arg(json_flag())
         .after_help(
             "The restore fails if the log archive is damaged, belongs to another database, or does not reach TIME. The new database is independent: it can run alongside the old one, with any number of shards, and its fencing tokens are higher than all of the old one's.",
@@ -98,7 +101,7 @@ pub fn run_backup(matches: &ArgMatches) -> Result<(), Failure> {
     options.replace_other = matches.get_flag("replace");
     let report = match backup_via_server(&dir, &dest, options)? {
         Some(report) => report,
-        None => backups::as_json(&backup_offline(&dir, &dest, options)?),
+        None => backups::as_json(&backup_offline(&dir, &dest, options, encryption::key(matches)?)?),
     };
     for range in report["lost_keys"].as_array().into_iter().flatten() {
         let [first, last] = ["first", "last"].map(|end| range[end].as_str().unwrap_or_default());
@@ -172,8 +175,14 @@ fn backup_via_server(dir: &Path, dest: &Path, options: BackupOptions) -> Result<
 }
 
 /// Backs up a database that no server has open, by opening it for the duration of the backup.
-fn backup_offline(dir: &Path, dest: &Path, backup: BackupOptions) -> Result<Backup, Failure> {
-    let options = Options { create_if_missing: false, history_bytes: HISTORY_BYTES, ..Options::default() };
+fn backup_offline(
+    dir: &Path,
+    dest: &Path,
+    backup: BackupOptions,
+    encryption_key: Option<EncryptionKey>,
+) -> Result<Backup, Failure> {
+    let options =
+        Options { create_if_missing: false, history_bytes: HISTORY_BYTES, encryption_key, ..Options::default() };
     let engine = Engine::open(dir, options).map_err(|error| {
         if matches!(error, Error::InvalidArgument { .. }) && !dir.join(SUPERBLOCK_FILE).exists() {
             return Failure::usage(format!("{} holds no database: specify the server's `dir`", dir.display()));
@@ -199,7 +208,9 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
     log.map_or(Ok(()), |log| directories::require("the --log directory", log))?;
     directories::refuse_inside_backup(&dir)?;
     let options = RestoreOptions { until_ms: until };
-    let report = backup::restore(&backup_dir, log.map(PathBuf::as_path), &dir, &options).map_err(|error| {
+    let key = encryption::key(matches)?;
+    let restored = backup::restore_with_key(&backup_dir, log.map(PathBuf::as_path), &dir, &options, key.as_ref());
+    let report = restored.map_err(|error| {
         let is_in_table =
             matches!(&error, Error::Corrupt { path, .. } if path.extension().is_some_and(|extension| extension == "table"));
         let mut failure = Failure::from(error);

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
+use corering_cluster::node_dir::NodeDir;
 use corering_cluster::operator::Refusal;
 use corering_cluster::status::ADMIN_CLIENT;
 use corering_cluster::{join, operator, transfer};
@@ -63,6 +64,7 @@ pub fn command() -> Command {
         .subcommand(
             Command::new("alone")
                 .about("Convert a stopped node's directory into a standalone database, keeping all of its data")
+                .arg(super::encryption::key_flag())
                 .arg(Arg::new("dir").value_name("DIR").required(true).value_parser(value_parser!(PathBuf))),
         )
 }
@@ -88,6 +90,7 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
         }
         Some(("alone", matches)) => {
             let dir = matches.get_one::<PathBuf>("dir").cloned().unwrap_or_default();
+            let dir = NodeDir::new(dir, super::encryption::key(matches)?);
             let last = crate::cli::last_entry::LastEntry::read(&dir);
             join::convert_to_standalone(&dir)?;
             if let Ok(Some(last)) = last {

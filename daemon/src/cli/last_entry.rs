@@ -1,11 +1,9 @@
 //! The last log entry of a stopped node, as `corering stat` and `corering cluster alone` print it.
 
 use std::fmt;
-use std::path::Path;
 
+use corering_cluster::node_dir::NodeDir;
 use corering_engine::replication::last_entry;
-use corering_engine::runtime::Host as _;
-use corering_engine::runtime::host::Machine;
 use corering_engine::{Error, replication as copy};
 use serde_json::{Value, json};
 
@@ -15,8 +13,8 @@ pub struct LastEntry(copy::LastEntry);
 
 impl LastEntry {
     /// `None` if the directory does not belong to a cluster node.
-    pub fn read(dir: &Path) -> Result<Option<LastEntry>, Error> {
-        Ok(last_entry(&Machine::new(dir, false)?.fs())?.map(LastEntry))
+    pub fn read(dir: &NodeDir) -> Result<Option<LastEntry>, Error> {
+        Ok(last_entry(&dir.host()?.fs())?.map(LastEntry))
     }
 
     pub fn to_json(&self) -> Value {

@@ -7,6 +7,7 @@ pub mod chaos;
 pub mod cluster;
 mod cluster_demo;
 mod connect;
+pub mod encryption;
 mod last_entry;
 mod live;
 pub mod locks;
@@ -37,6 +38,7 @@ pub fn command() -> Command {
         .subcommand(backup::backup_command())
         .subcommand(backup::restore_command())
         .subcommand(salvage::command())
+        .subcommand(encryption::command())
         .subcommand(cache::command())
         .subcommand(locks::command())
         .subcommand(services::queues_command())

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use corering_cluster::node_dir::NodeDir;
 use corering_engine::Error;
 use corering_engine::check::{self, CheckReport, OfflineStat};
 use corering_exec::exit;
@@ -12,6 +13,7 @@ use corering_exec::exit::Failure;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
+use crate::cli::encryption;
 use crate::cli::live;
 use crate::directories;
 
@@ -24,6 +26,7 @@ fn with_dir(command: Command) -> Command {
                 .value_parser(value_parser!(PathBuf))
                 .help("Database directory; no process may have it open"),
         )
+        .arg(encryption::key_flag())
         .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print the result as JSON"))
 }
 
@@ -53,7 +56,7 @@ fn dir(matches: &ArgMatches) -> Result<PathBuf, Failure> {
 pub fn run_check(matches: &ArgMatches) -> Result<(), Failure> {
     let dir = dir(matches)?;
     let bar = progress_bar();
-    let result = check::check(&dir, &mut |progress| {
+    let result = check::check_with_key(&dir, encryption::key(matches)?.as_ref(), &mut |progress| {
         bar.set_position(progress.bytes_read);
         bar.set_message(relative_path(&progress.path, &dir));
     });
@@ -79,8 +82,9 @@ pub fn run_stat(matches: &ArgMatches) -> Result<(), Failure> {
     if let Some(owner) = super::shared::owner(&dir)? {
         return exit::print(format_args!("{}", super::shared::stat(&owner, &dir, matches.get_flag("json"))?));
     }
-    let stat = check::stat(&dir).map_err(with_locked_hint)?;
-    let last = crate::cli::last_entry::LastEntry::read(&dir)?;
+    let key = encryption::key(matches)?;
+    let stat = check::stat_with_key(&dir, key.as_ref()).map_err(with_locked_hint)?;
+    let last = crate::cli::last_entry::LastEntry::read(&NodeDir::new(dir, key))?;
     if matches.get_flag("json") {
         let mut json = stat_json(&stat);
         json["last_entry"] = last.map_or(Value::Null, |last| last.to_json());

@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
-use corering_engine::salvage::{Loss, SalvageReport, salvage};
+use corering_engine::salvage::{Loss, SalvageReport, salvage_with_key};
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 use serde_json::{Value, json};
 
+use crate::cli::encryption;
 use crate::directories;
 
 pub fn command() -> Command {
@@ -18,6 +19,7 @@ pub fn command() -> Command {
         .about("Copy the intact data of a damaged, closed database or backup into a new database, and list what is lost")
         .arg(dir("dir", "DIR", "Directory of the damaged database or backup; it is not modified"))
         .arg(dir("new", "NEW", "Directory for the new database; must be missing or empty"))
+        .arg(encryption::key_flag())
         .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print the result as JSON"))
         .after_help("The exit status is 0 if all data was intact, and 2 if some was lost; each loss is listed. The new database is usable in both cases.")
 }
@@ -28,7 +30,7 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let (dir, new) = (path("dir"), path("new"));
     directories::require("the directory", &dir)?;
     directories::refuse_inside_backup(&new)?;
-    let report = salvage(&dir, &new, &mut |_| {})?;
+    let report = salvage_with_key(&dir, &new, encryption::key(matches)?.as_ref(), &mut |_| {})?;
     if matches.get_flag("json") {
         exit::print(format_args!("{}\n", as_json(&report)))?;
     } else {

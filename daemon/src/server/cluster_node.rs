@@ -11,6 +11,7 @@ use corering_cluster::control::ControlEvent;
 use corering_cluster::join::AdvertisedAddresses;
 use corering_cluster::leadership_transfer::ReleaseClients;
 use corering_cluster::node::{Node, NodeConfig};
+use corering_cluster::node_dir::NodeDir;
 use corering_cluster::shared_secret::SharedSecret;
 use corering_cluster::status::Cluster;
 use corering_cluster::{chaos, drain, join, leadership_transfer, listener, monitor};
@@ -84,7 +85,7 @@ fn first_invitation(program: &ProcessState, local_address: &str) -> Result<(Stri
     let local_address = local_address.parse::<SocketAddr>().ok().map(|address| address.ip().to_canonical());
     addresses.host = addresses.host.or(local_address.filter(|ip| !ip.is_loopback()).map(|ip| ip.to_string()));
     drop(bind_cluster_port(&program.listen_settings(), addresses.cluster_port)?);
-    Ok((join::first_invitation(&settings.dir, &addresses)?, addresses))
+    Ok((join::first_invitation(&NodeDir::of(settings), &addresses)?, addresses))
 }
 
 /// Runs as a cluster node until the process must stop.
@@ -94,7 +95,7 @@ pub fn run(program: &mut ProcessState) -> Result<(), Failure> {
     let addresses = advertised_addresses(&program.settings)?;
     let cluster_listeners = bind_cluster_port(&program.listen_settings(), addresses.cluster_port)?;
     let metrics = program.metrics()?;
-    let dir = program.settings.dir.clone();
+    let dir = NodeDir::of(&program.settings);
     join::check_directory(&dir)?;
     let shared_secret = shared_secret(&program.settings)?;
     if join::must_join(&dir)? && !joining::receive_snapshot(program, &addresses, shared_secret.as_ref())? {

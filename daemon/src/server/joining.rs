@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use corering_cluster::control::ControlEvent;
 use corering_cluster::join;
 use corering_cluster::join::AdvertisedAddresses;
+use corering_cluster::node_dir::NodeDir;
 use corering_cluster::shared_secret::SharedSecret;
 use corering_cluster::transfer::{SnapshotTransfer, describe};
 use corering_engine::layout::SUPERBLOCK_FILE;
@@ -45,7 +46,7 @@ pub fn receive_snapshot(
             tracing::warn!(%error, "cannot start the thread that reports snapshot transfer progress");
         }
         let join = settings.join.as_deref().unwrap_or_default();
-        join::join(&settings.dir, addresses, join, shared_secret, protection, &transfer, should_stop)
+        join::join(&NodeDir::of(settings), addresses, join, shared_secret, protection, &transfer, should_stop)
     })
 }
 
@@ -117,6 +118,7 @@ pub fn wait_for_start(program: &mut ProcessState) -> Result<bool, Failure> {
     };
     relay.finish(SAMPLE_INTERVAL);
     relay.stop();
-    first_node
-        .map_or(Ok(false), |(addresses, algorithm)| join::bootstrap_cluster(&dir, &addresses, algorithm).map(|()| true))
+    first_node.map_or(Ok(false), |(addresses, algorithm)| {
+        join::bootstrap_cluster(&NodeDir::of(&program.settings), &addresses, algorithm).map(|()| true)
+    })
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use corering_cluster::control::ControlSender;
+use corering_cluster::node_dir::NodeDir;
 use corering_cluster::{chaos, join};
 use corering_engine::Engine;
 use corering_exec::config::Settings;
@@ -28,9 +29,9 @@ pub fn check(settings: &Settings) -> Result<(), Failure> {
     directories::refuse_backup(&settings.dir)?;
     // A directory that is already a node needs no invitation.
     if let Some(setting) = &settings.join
-        && matches!(join::is_node(&settings.dir), Ok(false))
+        && matches!(join::is_node(&NodeDir::of(settings)), Ok(false))
     {
-        join::check_directory(&settings.dir)?;
+        join::check_directory(&NodeDir::of(settings))?;
         join::check_setting(setting, shared_secret.as_ref())?;
     }
     users::load(settings).map(drop).map_err(Failure::usage)
@@ -45,7 +46,7 @@ pub fn serve(mut settings: Settings, levels: LevelHandle, config_file: Option<&P
     users::warn_of_ignored_password(&settings);
     settings.maxclients = fit_maxclients(settings.maxclients);
     check(&settings)?;
-    let is_node = join::is_node(&settings.dir)? || settings.join.is_some();
+    let is_node = join::is_node(&NodeDir::of(&settings))? || settings.join.is_some();
     let config_file = config_file.map(|path| path.display().to_string()).unwrap_or_default();
     let mut program = ProcessState::new(settings, levels, config_file, control, events)?;
     let first =
@@ -78,7 +79,7 @@ fn serve_standalone(program: &mut ProcessState) -> Result<bool, Failure> {
         if let Some(addresses) = cluster_node::handle_cluster_start(program, reply, &local_address) {
             drop(engine);
             service.shutdown(Ok(StopReason::Requested { save: true }))?;
-            join::bootstrap_cluster(&program.settings.dir, &addresses, algorithm)?;
+            join::bootstrap_cluster(&NodeDir::of(&program.settings), &addresses, algorithm)?;
             return Ok(true);
         }
         stop_reason = Ok(service.run(&program.events));
@@ -96,11 +97,12 @@ pub fn announce(program: &ProcessState, addresses: &str, description: &str) -> R
     if let Some(path) = &settings.port_file {
         write_port_file(path, port)?;
     }
+    let data = if settings.encryption_key.is_some() { "encrypted data" } else { "data" };
     let (dir, durability) = (settings.dir.display(), settings.durability);
     tracing::info!(
         server.address = %addresses,
         server.port = port,
-        "ready on {addresses}: data in {dir}, {description}, durability {durability}"
+        "ready on {addresses}: {data} in {dir}, {description}, durability {durability}"
     );
     if program.access.get().protection().is_local_only() && settings.bind.iter().any(|name| !is_loopback_name(name)) {
         tracing::warn!("only clients on this host are served: no password is set (see requirepass and protected-mode)");

@@ -28,6 +28,7 @@ mod crash;
 mod data_directory;
 mod disk;
 mod dumps;
+mod encryption;
 mod eviction;
 mod field_expiry;
 mod geo;

@@ -7,7 +7,7 @@ use super::{Mutability, find, redis};
 
 /// Settings whose values are never shown.
 pub(super) fn is_secret(name: &str) -> bool {
-    matches!(name, "requirepass" | "user" | "join" | "cluster-secret-file" | "tls-key-file")
+    matches!(name, "requirepass" | "user" | "join" | "cluster-secret-file" | "tls-key-file" | "encryption-key-file")
 }
 
 /// The message for a syntax error at byte `offset` of `text`.

@@ -5,6 +5,7 @@
 
 mod events;
 mod file_errors;
+pub mod key_file;
 mod layers;
 mod redis;
 mod redis_flags;

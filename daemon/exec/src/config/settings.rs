@@ -8,7 +8,7 @@ use std::time::Duration;
 use corering_acl::{DefaultChannels, PasswordHash};
 use corering_engine::options::SHARDS_MAX;
 use corering_engine::runtime::cgroup;
-use corering_engine::{Compression, Durability, EvictionPolicy, Options, VALUE_LEN_MAX};
+use corering_engine::{Compression, Durability, EncryptionKey, EvictionPolicy, Options, VALUE_LEN_MAX};
 
 use super::events::EventClasses;
 
@@ -90,6 +90,9 @@ pub struct Settings {
     /// Bytes of log retained per shard for watches, beyond what recovery needs.
     pub history_bytes: u64,
     pub compression: Compression,
+    pub encryption_key_file: Option<PathBuf>,
+    /// Set by [`Settings::load_encryption_key`].
+    pub encryption_key: Option<EncryptionKey>,
     /// Directory of the log archive, which also receives every commit.
     pub keep_log: Option<PathBuf>,
     /// Directory where SAVE and BGSAVE write a backup; `None`: they write a checkpoint.
@@ -191,6 +194,8 @@ impl Default for Settings {
             segment_bytes: engine.segment_bytes,
             history_bytes: engine.history_bytes,
             compression: engine.compression,
+            encryption_key_file: None,
+            encryption_key: None,
             keep_log: None,
             save_to: None,
             inbox_len: engine.inbox_len,
@@ -252,6 +257,7 @@ impl Settings {
             segment_bytes: self.segment_bytes,
             history_bytes: self.history_bytes,
             compression: self.compression,
+            encryption_key: self.encryption_key.clone(),
             keep_log: self.keep_log.clone(),
             inbox_len: self.inbox_len,
             pin_threads: self.pin_threads,

@@ -126,6 +126,8 @@ pub static SETTINGS: &[Setting] = &[
         |s, v| { s.segment_bytes = values::bytes(v, 64 << 10, 4 << 30)?; Ok(()) }, |s| s.segment_bytes.to_string()),
     row("compression", "CODEC", "Compression of new SSTables: lz4, zstd (smaller, slower) or none [default: lz4]", AtStart,
         |s, v| { s.compression = values::compression(v)?; Ok(()) }, |s| s.compression.to_string()),
+    row("encryption-key-file", "FILE", "File with the key for encryption at rest; without it, the systemd credential `corering.encryption-key` is used if there is one [default: none]", AtStart,
+        |s, v| { s.encryption_key_file = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.encryption_key_file)),
     row("history-bytes", "BYTES", "Log retained per shard for KEY.WATCH ... FROM, beyond what recovery needs [default: 0]", AtStart,
         |s, v| { s.history_bytes = values::bytes(v, 0, 1 << 40)?; Ok(()) }, |s| s.history_bytes.to_string()),
     row("keep-log", "DIR", "Archive every commit in this directory, for point-in-time recovery with `corering restore` [default: none]", AtStart,

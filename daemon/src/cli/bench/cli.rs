@@ -77,6 +77,7 @@ pub fn command() -> Command {
                 .value_parser(value_parser!(PathBuf))
                 .conflicts_with_all(["workloads", "socket", "dir", "ops", "rate"]),
         )
+        .arg(crate::cli::encryption::key_flag().conflicts_with_all(["socket", "disk"]))
         .arg(flag("seed", "N", "Seed of the random number generator").value_parser(value_parser!(u64)).default_value("1"))
         .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print the results as JSON"))
 }
@@ -101,6 +102,7 @@ fn plan(matches: &ArgMatches) -> Result<Plan, Failure> {
             dir: matches.get_one("dir").cloned(),
             shards: matches.get_one("shards").copied(),
             durability: durability(matches)?,
+            key: crate::cli::encryption::key(matches)?,
         },
     };
     let threads = if matches!(target, Target::Socket { .. }) { 8 } else { 1 };

@@ -21,7 +21,7 @@ const KEYSPACE: Keyspace = Keyspace::DEFAULT;
 const PRELOAD_BATCH_LEN: u64 = 256;
 
 pub fn run(plan: &Plan) -> Result<Vec<WorkloadResult>, Failure> {
-    let Target::InProcess { dir, shards, durability } = &plan.target else { return Ok(Vec::new()) };
+    let Target::InProcess { dir, shards, durability, key } = &plan.target else { return Ok(Vec::new()) };
     let temporary;
     let dir = match dir {
         Some(dir) => dir.as_path(),
@@ -33,7 +33,10 @@ pub fn run(plan: &Plan) -> Result<Vec<WorkloadResult>, Failure> {
             temporary.path()
         }
     };
-    let engine = Engine::open(dir, Options { shards: *shards, durability: *durability, ..Options::default() })?;
+    let engine = Engine::open(
+        dir,
+        Options { shards: *shards, durability: *durability, encryption_key: key.clone(), ..Options::default() },
+    )?;
     let mut results = Vec::new();
     for &workload in &plan.workloads {
         if workload.needs_keys() {

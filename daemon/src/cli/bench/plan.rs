@@ -55,7 +55,12 @@ pub enum Limit {
 #[derive(Clone, PartialEq, Debug)]
 pub enum Target {
     /// An engine in this process: in `dir`, or in a temporary directory.
-    InProcess { dir: Option<PathBuf>, shards: Option<u16>, durability: Durability },
+    InProcess {
+        dir: Option<PathBuf>,
+        shards: Option<u16>,
+        durability: Durability,
+        key: Option<corering_engine::EncryptionKey>,
+    },
     /// `HOST:PORT`, or the path of a Unix socket.
     Socket { address: String },
 }

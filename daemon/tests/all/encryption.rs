@@ -1,0 +1,168 @@
+//! Encryption at rest in the server, its tools and a cluster.
+
+use std::path::Path;
+use std::process::{Command, ExitStatus};
+
+use crate::common::cluster::{Cluster, NODES};
+use crate::common::{Client, Server, corering, until};
+
+const FLAG: &str = "--encryption-key-file";
+/// Part of every key, value, script and user name.
+const SECRET: &str = "TopSecret";
+
+fn text(path: &Path) -> String {
+    path.to_str().unwrap().to_owned()
+}
+
+#[track_caller]
+fn run(args: &[&str]) {
+    let output = corering(args);
+    assert!(output.status.success(), "{args:?}: {output:?}");
+}
+
+#[track_caller]
+fn assert_refused<T>(result: Result<T, (ExitStatus, String)>, reason: &str) {
+    let (status, log) = result.err().expect("it is refused");
+    assert!(status.code() == Some(1) && log.contains(reason), "{status}: {log}");
+}
+
+#[track_caller]
+fn refuse(args: &[&str], reason: &str) {
+    let output = corering(args);
+    assert_refused::<()>(Err((output.status, String::from_utf8(output.stderr).unwrap())), reason);
+}
+
+fn new_key(dir: &Path, name: &str) -> String {
+    let path = text(&dir.join(name));
+    run(&["encryption", "generate", &path]);
+    path
+}
+
+/// The files that show the secret, as text or in hexadecimal, or a field of a node's identity.
+fn leaks(dir: impl AsRef<Path>) -> String {
+    let patterns = ["-e", SECRET, "-e", "546f70536563726574", "-e", "\"secret\""];
+    let output = Command::new("grep").arg("-rlaF").args(patterns).arg(dir.as_ref()).env("LC_ALL", "C").output();
+    String::from_utf8(output.unwrap().stdout).unwrap()
+}
+
+fn write(client: &mut Client, round: u32) {
+    client.ok(&format!("SET {SECRET}:{round} {SECRET}"));
+    client.ok(&format!("SET {SECRET}:large:{round} {}", SECRET.repeat(150_000)));
+    let fields: String = (0..1000).map(|field| format!(" {SECRET}{field} {SECRET}")).collect();
+    client.integer(&format!("HSET {SECRET}:hash:{round}{fields}"));
+    client.integer(&format!("HSET {SECRET}:hash:{round} last {SECRET}"));
+    client.text(&format!("SCRIPT LOAD return'{SECRET}'"));
+    client.ok(&format!("ACL SETUSER {SECRET} on >{SECRET} ~{SECRET}*"));
+}
+
+fn verify(client: &mut Client, rounds: u32) {
+    for round in 0..rounds {
+        assert_eq!(client.text(&format!("GET {SECRET}:{round}")), SECRET);
+        assert!(client.text(&format!("GET {SECRET}:large:{round}")) == SECRET.repeat(150_000));
+        assert_eq!(client.integer(&format!("HLEN {SECRET}:hash:{round}")), 1001);
+        assert_eq!(client.text(&format!("HGET {SECRET}:hash:{round} last")), SECRET);
+    }
+}
+
+#[test]
+fn a_converted_database_works_with_the_server_and_every_tool() {
+    let home = tempfile::tempdir().unwrap();
+    let [plain, db, backup, log, restored, salvaged] =
+        ["plain", "db", "backup", "log", "restored", "salvaged"].map(|dir| text(&home.path().join(dir)));
+    let [key, other] = ["first.key", "second.key"].map(|name| new_key(home.path(), name));
+    refuse(&["encryption", "generate", &key], "exists");
+    refuse(&["serve", "--check", FLAG, "/dev/null"], "64 hexadecimal digits");
+    let mut server = Server::start_in(plain.as_ref(), &[]);
+    write(&mut server.client(), 0);
+    server.kill();
+    assert_ne!(leaks(&plain), "");
+    assert_refused(Server::try_start_in(plain.as_ref(), &[FLAG, &key]), "is not encrypted");
+    run(&["encryption", "convert", &plain, &db, "--new-key-file", &key]);
+    assert_refused(Server::try_start_in(db.as_ref(), &[]), "no key was given");
+    assert_refused(Server::try_start_in(db.as_ref(), &[FLAG, &other]), "another key");
+
+    let mut server = Server::start_in(db.as_ref(), &[FLAG, &key, "--keep-log", &log]);
+    run(&["backup", &db, &backup]);
+    write(&mut server.client(), 1);
+    server.kill();
+    assert_eq!(leaks(&db), "");
+    let use_tool = |tool: &[&str]| {
+        refuse(tool, "no key was given");
+        run(&[tool, &[FLAG, &key]].concat());
+    };
+    use_tool(&["check", &db]);
+    use_tool(&["salvage", &db, &salvaged]);
+    assert!(Server::start_in(db.as_ref(), &[FLAG, &key, "--keep-log", &log]).stop().success());
+    use_tool(&["stat", &db]);
+    use_tool(&["restore", &backup, &restored, "--log", &log]);
+    use_tool(&["backup", &db, &backup]);
+    for dir in [&db, &restored, &salvaged] {
+        run(&["encryption", "rotate", dir, "--old-key-file", &key, "--new-key-file", &other]);
+        verify(&mut Server::start_in(dir.as_ref(), &[FLAG, &other]).client(), 2);
+    }
+    assert_eq!([db, backup, log, restored, salvaged].map(leaks).concat(), "");
+}
+
+#[test]
+fn a_systemd_credential_supplies_the_key() {
+    let home = tempfile::tempdir().unwrap();
+    let key = new_key(home.path(), "corering.encryption-key");
+    let mut server = Server::start_with_env(&[("CREDENTIALS_DIRECTORY", &text(home.path()))], &[]);
+    assert!(server.stop().success() && server.log_text().contains("encrypted data in"));
+    run(&["check", &text(server.dir()), FLAG, &key]);
+}
+
+#[test]
+fn a_cluster_stores_no_plaintext_through_rotation_rebuild_and_failover() {
+    let home = tempfile::tempdir().unwrap();
+    let [old, new] = ["old.key", "new.key"].map(|name| new_key(home.path(), name));
+    let mut cluster = Cluster::unstarted(&[]);
+    cluster.start(0, &[FLAG, &old]);
+    write(&mut Client::connect(cluster.port(0)), 0);
+    let invitation = cluster.invitation("start");
+    for (flags, reason) in [(&[][..], "the cluster is encrypted"), (&[FLAG, &new], "another key")] {
+        assert_refused(cluster.try_start(1, &[&["--join", &invitation], flags].concat()), reason);
+        std::fs::remove_dir_all(cluster.dir(1)).unwrap();
+    }
+    (1..NODES).for_each(|node| cluster.start(node, &[FLAG, &old, "--join", &invitation]));
+    cluster.await_voters(NODES);
+    write(&mut Client::connect(cluster.port(0)), 1);
+    let dirs = [0, 1, 2].map(|node| text(&cluster.dir(node)));
+    let rotate = ["encryption", "rotate", &dirs[2], "--old-key-file", &old, "--new-key-file", &new];
+    assert_eq!(corering(&rotate).status.code(), Some(5));
+    cluster.stop(2);
+    run(&rotate);
+    assert_refused(cluster.try_start(2, &[]), "no key was given");
+    assert_refused(cluster.try_start(2, &[FLAG, &old]), "another key");
+
+    // The node has lost its Raft state, so it is rebuilt from a leader that still has the old key.
+    std::fs::remove_file(cluster.dir(2).join("member")).unwrap();
+    cluster.start(2, &[FLAG, &new]);
+    let backup = text(&home.path().join("backup"));
+    until("the node makes a backup", || corering(&["backup", &dirs[2], &backup]).status.success());
+    run(&["check", &backup, FLAG, &new]);
+    cluster.await_voters(NODES);
+    let leader = cluster.leader();
+    cluster.nodes[leader].take().unwrap().kill();
+    until("another node leads", || cluster.leader() != leader);
+    write(&mut Client::connect(cluster.port(cluster.leader())), 2);
+    let survivor = cluster.leader();
+    cluster.nodes.iter_mut().flatten().for_each(Server::kill);
+    assert_eq!(dirs.each_ref().map(leaks).concat() + &leaks(&backup), "");
+
+    let key = if survivor == 2 { &new } else { &old };
+    run(&["stat", &dirs[survivor], FLAG, key]);
+    refuse(&["cluster", "alone", &dirs[survivor]], "no key was given");
+    run(&["cluster", "alone", &dirs[survivor], FLAG, key]);
+    verify(&mut Server::start_in(dirs[survivor].as_ref(), &[FLAG, key]).client(), 3);
+}
+
+#[test]
+fn a_node_with_a_key_cannot_join_a_plain_cluster() {
+    let home = tempfile::tempdir().unwrap();
+    let (key, mut cluster) = (new_key(home.path(), "some.key"), Cluster::unstarted(&[]));
+    cluster.start(0, &[]);
+    let invitation = cluster.invitation("start");
+    assert_refused(cluster.try_start(1, &[FLAG, &key, "--join", &invitation]), "the cluster is not encrypted");
+    assert!(leaks(cluster.dir(0)).contains("node-0/node"));
+}
