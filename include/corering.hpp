@@ -263,6 +263,18 @@ struct durability {
 /// The compression of new SSTables. Existing tables are readable whatever is chosen.
 enum class compression : std::uint32_t { lz4 = 0, none = CORERING_OPEN_COMPRESS_NONE, zstd = CORERING_OPEN_COMPRESS_ZSTD };
 
+/// The key for encryption at rest: 32 random bytes or 64 hexadecimal digits. The default is no key.
+class encryption_key {
+public:
+    encryption_key() = default;
+    explicit encryption_key(std::string contents) : contents_(std::move(contents)) {}
+    const void *data() const noexcept { return contents_ ? contents_->data() : nullptr; }
+    std::size_t size() const noexcept { return contents_ ? contents_->size() : 0; }
+
+private:
+    std::optional<std::string> contents_{};
+};
+
 /// How a database is opened; zero means the engine's default.
 struct open_options {
     std::uint32_t shards = 0;
@@ -287,6 +299,8 @@ struct open_options {
     corering::compression compression = corering::compression::lz4;
     /// Shares the directory with other processes; see CORERING_OPEN_SHARED.
     bool shared = false;
+    /// A database that is created with a key is encrypted, and opens only with that key.
+    corering::encryption_key encryption_key{};
 };
 
 /// A duration in options. Each option documents what zero means. A negative duration, such as

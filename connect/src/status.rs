@@ -132,13 +132,15 @@ pub enum corering_status {
     CORERING_ERROR_DENIED = -72,
     /// The server's reply is malformed. Nothing was written: a write gets OUTCOME_UNKNOWN instead.
     CORERING_ERROR_PROTOCOL = -73,
+    /// The encryption key is wrong or missing, or the data is not encrypted. Nothing is damaged.
+    CORERING_ERROR_WRONG_KEY = -90,
 }
 
 use corering_status::*;
 
 impl corering_status {
     /// Every status, in the order of the header.
-    pub const ALL: [corering_status; 56] = [
+    pub const ALL: [corering_status; 57] = [
         CORERING_OK,
         CORERING_NOT_FOUND,
         CORERING_REFUSED,
@@ -195,6 +197,7 @@ impl corering_status {
         CORERING_ERROR_OUTCOME_UNKNOWN,
         CORERING_ERROR_DENIED,
         CORERING_ERROR_PROTOCOL,
+        CORERING_ERROR_WRONG_KEY,
     ];
 
     /// The status with this number, if there is one.
@@ -265,6 +268,7 @@ impl corering_status {
             CORERING_ERROR_OUTCOME_UNKNOWN => c"outcome_unknown",
             CORERING_ERROR_DENIED => c"denied",
             CORERING_ERROR_PROTOCOL => c"protocol",
+            CORERING_ERROR_WRONG_KEY => c"wrong_key",
         }
     }
 
@@ -300,6 +304,7 @@ impl From<&Error> for corering_status {
             Error::InvalidArgument { .. } if error.is_read_only() => CORERING_ERROR_READ_ONLY,
             Error::InvalidArgument { .. } if error.is_condition_failed() => CORERING_ERROR_CONDITION_FAILED,
             Error::InvalidArgument { .. } if error.is_cache_full() => CORERING_ERROR_CACHE_FULL,
+            Error::InvalidArgument { .. } if error.is_wrong_key() => CORERING_ERROR_WRONG_KEY,
             Error::InvalidArgument { .. } => match error.refusal() {
                 Some((Refusal::Stale, _)) => CORERING_ERROR_STALE,
                 Some((Refusal::NotFound, _)) => CORERING_ERROR_UNKNOWN_ID,

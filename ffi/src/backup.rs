@@ -8,7 +8,7 @@ use std::path::Path;
 
 use crate::backend::Backend::{Local, Remote};
 use crate::db::corering_db;
-use crate::engine::{RestoreOptions, RestoreReport, backup};
+use crate::engine::{EncryptionKey, RestoreOptions, RestoreReport, backup};
 use crate::failure::Failure;
 use crate::fork::writing;
 use crate::guard::guarded;
@@ -71,7 +71,7 @@ pub unsafe extern "C" fn corering_restore(
     dir: *const c_char,
 ) -> corering_status {
     guarded!(|c| {
-        restore(c, image, log, until_ms, dir)?;
+        restore(c, image, log, until_ms, dir, None)?;
         Ok(CORERING_OK)
     })
 }
@@ -95,22 +95,23 @@ pub unsafe extern "C" fn corering_restore_reached(
 ) -> corering_status {
     guarded!(|c| {
         let (version, time_ms) = (c.out(version), c.out(time_ms));
-        let report = restore(c, image, log, until_ms, dir)?;
+        let report = restore(c, image, log, until_ms, dir, None)?;
         version.set(report.at.0);
         time_ms.set(report.wall_ms);
         Ok(CORERING_OK)
     })
 }
 
-fn restore(
+pub(crate) fn restore(
     c: &Caller,
     image: *const c_char,
     log: *const c_char,
     until_ms: u64,
     dir: *const c_char,
+    key: Option<&EncryptionKey>,
 ) -> Result<RestoreReport, Failure> {
     let (image, dir) = (path("image", c.text("image", image)?)?, path("dir", c.text("dir", dir)?)?);
     let log = if log.is_null() { None } else { Some(path("log", c.text("log", log)?)?) };
     let options = RestoreOptions { until_ms: (until_ms > 0).then_some(until_ms) };
-    Ok(backup::restore(image, log, dir, &options)?)
+    Ok(backup::restore_with_key(image, log, dir, &options, key)?)
 }

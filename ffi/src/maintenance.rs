@@ -7,14 +7,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use crate::backup::path;
-use crate::engine::check::{CheckReport, check};
+use crate::engine::EncryptionKey;
+use crate::engine::check::{CheckReport, check_with_key};
 use crate::engine::destroy::{DestroyReport, destroy};
-use crate::engine::salvage::{SalvageReport, salvage};
+use crate::engine::salvage::{SalvageReport, salvage_with_key};
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object};
 use crate::op::corering_bytes;
-use crate::raw::c_struct;
+use crate::raw::{Caller, c_struct};
 use crate::registry;
 use crate::status::corering_status::{self, *};
 
@@ -179,14 +180,21 @@ impl corering_report {
 /// Safety: `dir` is zero-terminated; `report` is null or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_check(dir: *const c_char, report: *mut corering_report) -> corering_status {
-    guarded!(|c| {
-        let out = c.out(report);
-        let checked = check(path("dir", c.text("dir", dir)?)?, &mut |_| ())?;
-        if !report.is_null() {
-            out.set(corering_report::of_check(&checked)?);
-        }
-        Ok(if checked.is_clean() { CORERING_OK } else { CORERING_DAMAGED })
-    })
+    guarded!(|c| check(c, dir, None, report))
+}
+
+pub(crate) fn check(
+    c: &Caller,
+    dir: *const c_char,
+    key: Option<&EncryptionKey>,
+    report: *mut corering_report,
+) -> Result<corering_status, Failure> {
+    let out = c.out(report);
+    let checked = check_with_key(path("dir", c.text("dir", dir)?)?, key, &mut |_| ())?;
+    if !report.is_null() {
+        out.set(corering_report::of_check(&checked)?);
+    }
+    Ok(if checked.is_clean() { CORERING_OK } else { CORERING_DAMAGED })
 }
 
 /// Copies the intact data of the closed database or the backup in `dir` into a new database in
@@ -208,15 +216,23 @@ pub unsafe extern "C" fn corering_salvage(
     new_dir: *const c_char,
     report: *mut corering_report,
 ) -> corering_status {
-    guarded!(|c| {
-        let out = c.out(report);
-        let (from, to) = (path("dir", c.text("dir", dir)?)?, path("new_dir", c.text("new_dir", new_dir)?)?);
-        let salvaged = corering_connect::signals::without_signals(|| salvage(from, to, &mut |_| ()))?;
-        if !report.is_null() {
-            out.set(corering_report::of_salvage(&salvaged)?);
-        }
-        Ok(if salvaged.losses.is_empty() { CORERING_OK } else { CORERING_DAMAGED })
-    })
+    guarded!(|c| salvage(c, dir, new_dir, None, report))
+}
+
+pub(crate) fn salvage(
+    c: &Caller,
+    dir: *const c_char,
+    new_dir: *const c_char,
+    key: Option<&EncryptionKey>,
+    report: *mut corering_report,
+) -> Result<corering_status, Failure> {
+    let out = c.out(report);
+    let (from, to) = (path("dir", c.text("dir", dir)?)?, path("new_dir", c.text("new_dir", new_dir)?)?);
+    let salvaged = corering_connect::signals::without_signals(|| salvage_with_key(from, to, key, &mut |_| ()))?;
+    if !report.is_null() {
+        out.set(corering_report::of_salvage(&salvaged)?);
+    }
+    Ok(if salvaged.losses.is_empty() { CORERING_OK } else { CORERING_DAMAGED })
 }
 
 /// Deletes the closed database in `dir`, even a damaged one. The directory itself stays, and so do

@@ -3,7 +3,7 @@
 
 #![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
-use std::ffi::{OsStr, c_char};
+use std::ffi::{OsStr, c_char, c_void};
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
@@ -127,6 +127,11 @@ pub struct corering_options {
     /// can roll a backup forward to any second; null: no archive. With an archive, each shard's log
     /// retains 256 MiB of history.
     pub keep_log: *const c_char,
+    /// The key for encryption at rest: 32 random bytes, or 64 hexadecimal digits with optional
+    /// whitespace around them; null: no encryption. A database that is created with a key opens only
+    /// with that key, and otherwise fails with WRONG_KEY. The library copies the key.
+    pub encryption_key: *const c_void,
+    pub encryption_key_len: usize,
 }
 
 /// How a write is done.
@@ -194,6 +199,8 @@ impl corering_options {
             history_bytes: 0,
             memory_bytes: 0,
             keep_log: std::ptr::null(),
+            encryption_key: std::ptr::null(),
+            encryption_key_len: 0,
         }
     }
 
@@ -229,6 +236,7 @@ impl corering_options {
             },
             memory: (self.memory_bytes > 0).then_some(self.memory_bytes),
             new_shards: None,
+            encryption_key: crate::encryption::optional_key(caller, self.encryption_key, self.encryption_key_len)?,
             inbox_len: or_default(self.inbox_len.into(), default.inbox_len.into()) as u32,
             pin_threads: has(CORERING_OPEN_PIN_THREADS),
             compression: match (has(CORERING_OPEN_COMPRESS_NONE), has(CORERING_OPEN_COMPRESS_ZSTD)) {

@@ -34,6 +34,8 @@ public:
         raw.history_bytes = options.history_bytes;
         raw.memory_bytes = options.memory_bytes;
         raw.keep_log = options.keep_log.empty() ? nullptr : options.keep_log.c_str();
+        raw.encryption_key = options.encryption_key.data();
+        raw.encryption_key_len = options.encryption_key.size();
         return make_object<db>(
             [&](corering_db **out) { return corering_open(CORERING_ABI_VERSION, path.c_str(), &raw, out); });
     }
@@ -66,7 +68,8 @@ public:
     /// `log`, the log archive that `open_options::keep_log` named, it replays later commits up to
     /// `until`, or to the end of the log.
     static result<done> try_restore(const std::string &image, const std::string &path, const std::string &log = {},
-                                    std::optional<std::chrono::system_clock::time_point> until = {}) {
+                                    std::optional<std::chrono::system_clock::time_point> until = {},
+                                    const encryption_key &key = {}) {
         if (has_zero_byte(image) || has_zero_byte(path) || has_zero_byte(log)) {
             return zero_byte_failure();
         }
@@ -76,27 +79,46 @@ public:
         if (until && until_ms <= 0) {
             return detail::invalid("`until` is earlier than any backup");
         }
-        return detail::check(corering_restore(image.c_str(), log.empty() ? nullptr : log.c_str(),
-                                              static_cast<std::uint64_t>(until_ms), path.c_str()));
+        return detail::check(corering_restore_with_key(image.c_str(), log.empty() ? nullptr : log.c_str(),
+                                                       static_cast<std::uint64_t>(until_ms), path.c_str(), key.data(),
+                                                       key.size(), nullptr, nullptr));
     }
     /// Verifies every checksum of a closed database or a backup, and changes nothing. Damage is not
     /// a failure of the call: test the report's `clean()`.
-    static result<maintenance_report> try_check(const std::string &path) {
+    static result<maintenance_report> try_check(const std::string &path, const encryption_key &key = {}) {
         if (has_zero_byte(path)) {
             return zero_byte_failure();
         }
         corering_report raw;
-        return detail::take_report(corering_check(path.c_str(), &raw), raw);
+        return detail::take_report(corering_check_with_key(path.c_str(), key.data(), key.size(), &raw), raw);
     }
     /// Copies the intact data of a closed database or a backup into a new database in `new_path`,
     /// which must be missing or empty. If the report is not `clean()`, that database is usable but
     /// lacks data.
-    static result<maintenance_report> try_salvage(const std::string &path, const std::string &new_path) {
+    static result<maintenance_report> try_salvage(const std::string &path, const std::string &new_path,
+                                                  const encryption_key &key = {}) {
         if (has_zero_byte(path) || has_zero_byte(new_path)) {
             return zero_byte_failure();
         }
         corering_report raw;
-        return detail::take_report(corering_salvage(path.c_str(), new_path.c_str(), &raw), raw);
+        return detail::take_report(
+            corering_salvage_with_key(path.c_str(), new_path.c_str(), key.data(), key.size(), &raw), raw);
+    }
+    /// Replaces the encryption key of a closed database or a backup, without rewriting its data.
+    static result<done> try_rotate_key(const std::string &path, const encryption_key &from, const encryption_key &to) {
+        if (has_zero_byte(path)) {
+            return zero_byte_failure();
+        }
+        return detail::check(corering_rotate_key(path.c_str(), from.data(), from.size(), to.data(), to.size()));
+    }
+    /// Encrypts, decrypts or re-encrypts a closed database by copying it; see corering_convert.
+    static result<done> try_convert(const std::string &path, const std::string &new_path, const encryption_key &from,
+                                    const encryption_key &to) {
+        if (has_zero_byte(path) || has_zero_byte(new_path)) {
+            return zero_byte_failure();
+        }
+        return detail::check(
+            corering_convert(path.c_str(), new_path.c_str(), from.data(), from.size(), to.data(), to.size()));
     }
     /// Deletes a closed database, even a damaged one. The directory stays, and so do other files in
     /// it, which the report lists. Its `files` is 0 if the directory is missing or empty.
@@ -530,12 +552,23 @@ public:
             return try_connect(url, options).value();
         }
         static void restore(const std::string &image, const std::string &path, const std::string &log = {},
-                            std::optional<std::chrono::system_clock::time_point> until = {}) {
-            (void)try_restore(image, path, log, until).value();
+                            std::optional<std::chrono::system_clock::time_point> until = {},
+                            const encryption_key &key = {}) {
+            (void)try_restore(image, path, log, until, key).value();
         }
-        [[nodiscard]] static maintenance_report check(const std::string &path) { return try_check(path).value(); }
-        [[nodiscard]] static maintenance_report salvage(const std::string &path, const std::string &new_path) {
-            return try_salvage(path, new_path).value();
+        [[nodiscard]] static maintenance_report check(const std::string &path, const encryption_key &key = {}) {
+            return try_check(path, key).value();
+        }
+        [[nodiscard]] static maintenance_report salvage(const std::string &path, const std::string &new_path,
+                                                  const encryption_key &key = {}) {
+            return try_salvage(path, new_path, key).value();
+        }
+        static void rotate_key(const std::string &path, const encryption_key &from, const encryption_key &to) {
+            (void)try_rotate_key(path, from, to).value();
+        }
+        static void convert(const std::string &path, const std::string &new_path, const encryption_key &from,
+                            const encryption_key &to) {
+            (void)try_convert(path, new_path, from, to).value();
         }
         static maintenance_report destroy(const std::string &path) { return try_destroy(path).value(); }
         void close() { (void)try_close().value(); }

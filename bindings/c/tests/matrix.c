@@ -151,6 +151,8 @@ static void *make_input(enum what what, struct call *call, corering_db *db)
     switch (what) {
     case KEY:
         return copy_exact("k", 1);
+    case MASTER_KEY:
+        return copy_exact("0123456789abcdefghijklmnopqrstuv", 32);
     case NUMBER_KEY:
         return copy_exact("n", 1);
     case PATH:

@@ -13,7 +13,7 @@ enum what {
     /* inputs */
     KEY, NUMBER_KEY, PATH, OPTIONS, WRITE_OPTIONS, READ_OPTIONS, SCAN_OPTIONS, KEYS, OPS, CONDITION,
     SESSION, SESSION_OPTIONS, LOCK_NAME, LOCK_OPTIONS, WATCH_OPTIONS, TX_OPTIONS, TX_ID, TX_USAGE, GUARDS,
-    ELEMENT, PACKED_TUPLE, EMPTY_REPORT,
+    ELEMENT, PACKED_TUPLE, EMPTY_REPORT, MASTER_KEY,
     UNSERVED_URL, CONNECT_OPTIONS, LOAD_OPTIONS, LOAD_ENTRIES, MQ_OP, SAGA_OP, CACHE_OP, LOOKUP_OP, EMPTY_REPLY,
     /* inputs that the call also writes */
     LOAD_STATS, STATS, OWNED_VALUE,
@@ -255,6 +255,11 @@ CALL(next_message) { int32_t status; while ((status = corering_next_message(AT(0
 CALL(message_count) { return corering_message_count(AT(0), AT(1)); }
 CALL(message_fd) { return corering_message_fd(AT(0), AT(1)); }
 CALL(check) { return corering_check(AT(0), AT(1)); }
+CALL(check_with_key) { return corering_check_with_key(AT(0), AT(1), LEN(0), AT(2)); }
+CALL(salvage_with_key) { return corering_salvage_with_key(AT(0), AT(1), AT(2), LEN(0), AT(3)); }
+CALL(restore_with_key) { return corering_restore_with_key(AT(0), AT(1), 0, AT(2), AT(3), LEN(0), AT(4), AT(5)); }
+CALL(rotate_key) { return corering_rotate_key(AT(0), AT(1), LEN(0), AT(2), LEN(1)); }
+CALL(convert) { return corering_convert(AT(0), AT(1), AT(2), LEN(0), AT(3), LEN(1)); }
 CALL(salvage) { return corering_salvage(AT(0), AT(1), AT(2)); }
 CALL(destroy) { return corering_destroy(AT(0), AT(1)); }
 CALL(report_free) { return corering_report_free(AT(0)); }
@@ -438,6 +443,11 @@ static const struct function functions[] = {
     F(message_fd, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(fd, PLAIN, int32_t, INVALID)), NONE),
     /* The paths do not exist. */
     F(check, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(dir, PATH, INVALID), OUT(report, PLAIN, corering_report, CORERING_ERROR_IO)), NONE),
+    F(check_with_key, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(dir, PATH, INVALID), IN(key, MASTER_KEY, INVALID), OUT(report, PLAIN, corering_report, CORERING_ERROR_IO)), LENGTHS({"key_len", 32, INVALID})),
+    F(salvage_with_key, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(dir, PATH, INVALID), IN(new_dir, PATH, INVALID), IN(key, MASTER_KEY, INVALID), OUT(report, PLAIN, corering_report, CORERING_ERROR_IO)), LENGTHS({"key_len", 32, INVALID})),
+    F(restore_with_key, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(image, PATH, INVALID), IN(log, PATH, CORERING_ERROR_IO), IN(dir, PATH, INVALID), IN(key, MASTER_KEY, INVALID), OUT(version, PLAIN, uint64_t, CORERING_ERROR_IO), OUT(time_ms, PLAIN, uint64_t, CORERING_ERROR_IO)), LENGTHS({"key_len", 32, INVALID})),
+    F(rotate_key, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(dir, PATH, INVALID), IN(old_key, MASTER_KEY, INVALID), IN(new_key, MASTER_KEY, INVALID)), LENGTHS({"old_key_len", 32, INVALID}, {"new_key_len", 32, INVALID})),
+    F(convert, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(dir, PATH, INVALID), IN(new_dir, PATH, INVALID), IN(old_key, MASTER_KEY, INVALID), IN(new_key, MASTER_KEY, INVALID)), LENGTHS({"old_key_len", 32, INVALID}, {"new_key_len", 32, INVALID})),
     F(salvage, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(dir, PATH, INVALID), IN(new_dir, PATH, INVALID), OUT(report, PLAIN, corering_report, CORERING_ERROR_IO)), NONE),
     F(destroy, CORERING_NOT_FOUND, CORERING_NOT_FOUND, POINTERS(IN(dir, PATH, INVALID), OUT(report, PLAIN, corering_report, CORERING_NOT_FOUND)), NONE),
     F(report_free, OK, OK, POINTERS(IN(report, EMPTY_REPORT, OK)), NONE),

@@ -389,6 +389,26 @@ void tuple_keys(corering::db db) {
     CHECK(ids == numbers{-3, 42, 100});
 }
 
+void encryption(const std::string &dir) {
+    using corering::db;
+    const corering::encryption_key first(std::string(32, '\0')), second(std::string(64, 'f') + "\n");
+    const auto with = [](const corering::encryption_key &key) {
+        corering::open_options options;
+        options.encryption_key = key;
+        return options;
+    };
+    db::open(dir + "-plain").put("k", "v");
+    db::convert(dir + "-plain", dir, {}, first);
+    CHECK(db::try_open(dir).code() == CORERING_ERROR_WRONG_KEY);
+    CHECK(db::try_open(dir + "-empty", with(corering::encryption_key(""))).code() == invalid);
+    db::rotate_key(dir, first, second);
+    CHECK(db::try_check(dir, first).code() == CORERING_ERROR_WRONG_KEY && db::check(dir, second).clean());
+    db::open(dir, with(second)).backup(dir + "-backup");
+    db::restore(dir + "-backup", dir + "-restored", {}, {}, second);
+    CHECK(db::salvage(dir + "-restored", dir + "-salvaged", second).keys == 1);
+    CHECK(db::open(dir + "-salvaged", with(second)).get("k") == "v");
+}
+
 } // namespace
 
 int main(int argc, char **argv) {
@@ -402,5 +422,6 @@ int main(int argc, char **argv) {
     pinned_values_and_forks(dir + "/pinned");
     if (has_directory()) {
         maintenance(dir + "/maintenance");
+        encryption(dir + "/encrypted");
     }
 }

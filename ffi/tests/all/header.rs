@@ -40,6 +40,7 @@ const FILES: &[&str] = &[
     "pinned",
     "messages",
     "maintenance",
+    "encryption",
     "tuple",
     "mq_types",
     "saga_types",

@@ -141,6 +141,8 @@ const ADDED: [(u32, &[&str]); 2] = [
             "corering_cache_in_tx",
             "corering_cache_submit",
             "corering_check",
+            "corering_check_with_key",
+            "corering_convert",
             "corering_connect",
             "corering_connect_options_init",
             "corering_count",
@@ -177,11 +179,14 @@ const ADDED: [(u32, &[&str]); 2] = [
             "corering_reply_free",
             "corering_report_free",
             "corering_restore_reached",
+            "corering_restore_with_key",
+            "corering_rotate_key",
             "corering_saga_call",
             "corering_saga_in_batch",
             "corering_saga_in_tx",
             "corering_saga_submit",
             "corering_salvage",
+            "corering_salvage_with_key",
             "corering_session_persist",
             "corering_transact_results",
             "corering_tuple_pack",
@@ -329,6 +334,7 @@ fn status_numbers_are_stable() {
         (-71, "outcome_unknown"),
         (-72, "denied"),
         (-73, "protocol"),
+        (-90, "wrong_key"),
     ];
     for (number, name) in pinned {
         let status = corering_status::from_number(number).unwrap_or_else(|| panic!("{number} is gone"));

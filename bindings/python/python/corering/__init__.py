@@ -23,6 +23,7 @@ from .caching import Cache
 from .connecting import connect, deadline
 from .database import Batch, Database, Snapshot, restore
 from .database import open_database as open
+from .encryption import convert, rotate_key
 from .errors import (
     AbiMismatchError,
     BatchTooLargeError,
@@ -73,6 +74,7 @@ from .errors import (
     UnknownIdError,
     UnsupportedError,
     ValueTooLargeError,
+    WrongKeyError,
     WrongSecretError,
     WrongStateError,
     WrongTokenError,
@@ -205,12 +207,14 @@ __all__ = [
     "ValueTooLargeError",
     "Verdict",
     "Watch",
+    "WrongKeyError",
     "WrongSecretError",
     "WrongStateError",
     "WrongTokenError",
     "aio",
     "check",
     "connect",
+    "convert",
     "deadline",
     "destroy",
     "open",
@@ -218,6 +222,7 @@ __all__ = [
     "pack_range",
     "recipes",
     "restore",
+    "rotate_key",
     "salvage",
     "unpack",
 ]

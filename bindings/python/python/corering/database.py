@@ -18,6 +18,7 @@ from .batch import Batch as Batch
 from .caching import Cache
 from .calls import Name, list_names
 from .compiled import compiled, new_target
+from .encryption import key_arguments
 from .errors import check, error
 from .holding import Parties
 from .home import Home
@@ -112,6 +113,7 @@ class Database(Reader):
     #: For a read-only database: the absolute path and the options with which a copy is opened.
     _reopen: Optional[tuple[str, dict[str, Any]]] = None
     _keeps_history = False
+    _is_encrypted = False
     #: The process that is expected to call `close`; None for an unpickled copy.
     _closer_pid: Optional[int] = None
 
@@ -739,6 +741,8 @@ class Database(Reader):
     def __reduce__(self) -> tuple[Any, ...]:
         if self._reopen is None:
             raise TypeError("only a database that was opened with read_only=True can be pickled")
+        if self._is_encrypted:
+            raise TypeError("an encrypted database cannot be pickled, because the pickle would hold its key")
         if not self._open:
             raise error(lib.CORERING_ERROR_CLOSED, "a closed database cannot be pickled")
         return (_open_copy, self._reopen)
@@ -766,6 +770,7 @@ def restore(
     *,
     log: Optional[Union[str, os.PathLike[str]]] = None,
     until: Optional[datetime.datetime] = None,
+    encryption_key: Optional[bytes] = None,
 ) -> Restored:
     """Restores the backup `image` into the directory `path`, which must be missing or empty.
 
@@ -778,7 +783,8 @@ def restore(
     until_ms = 0 if until is None else max(1, int(until.timestamp() * 1000))
     kept = ffi.NULL if log is None else as_path(log)
     version, time_ms = ffi.new("uint64_t *"), ffi.new("uint64_t *")
-    check(lib.corering_restore_reached(as_path(image), kept, until_ms, as_path(path), version, time_ms))
+    key = key_arguments(encryption_key)
+    check(lib.corering_restore_with_key(as_path(image), kept, until_ms, as_path(path), *key, version, time_ms))
     return Restored(version[0], datetime.datetime.fromtimestamp(time_ms[0] / 1000, datetime.timezone.utc))
 
 
@@ -799,6 +805,7 @@ def open_database(
     memory_bytes: Optional[int] = None,
     keep_log: Optional[Union[str, os.PathLike[str]]] = None,
     compression: str = "lz4",
+    encryption_key: Optional[bytes] = None,
 ) -> Database:
     """Opens the database in a directory, creating it if it does not exist. Close it, or use `with`.
 
@@ -828,6 +835,8 @@ def open_database(
     - `keep_log`: the directory of the log archive, with which `restore` can roll a backup forward
       to any second.
     - `compression`: for new tables: `"lz4"`, `"zstd"` (smaller, slower) or `"none"`.
+    - `encryption_key`: 32 random bytes, or 64 hexadecimal digits as bytes. A database that is created
+      with a key is encrypted at rest, and raises `WrongKeyError` unless it is opened with that key.
 
     The engine chooses defaults for omitted options.
     """
@@ -866,10 +875,13 @@ def open_database(
     # Kept until the call has returned: the options only point to it.
     log = ffi.NULL if keep_log is None else ffi.new("char[]", as_path(keep_log))
     options.keep_log = log
+    key = key_arguments(encryption_key)
+    options.encryption_key, options.encryption_key_len = key
     handle = ffi.new("corering_db **")
     check(_open(lib.CORERING_ABI_VERSION, directory, options, handle))
     db = Database(handle[0], os.fspath(path), read_only=read_only, remote=shared)
     db._keeps_history = history_bytes is not None
+    db._is_encrypted = encryption_key is not None
     if read_only:
         db._reopen = (os.path.realpath(path), given)
     db.log_messages()

@@ -223,6 +223,10 @@ class WrongStateError(Error):
     """The call contradicts an earlier decision or the run's state; nothing was written."""
 
 
+class WrongKeyError(Error):
+    """The encryption key is wrong or missing, or the data is not encrypted. Nothing is damaged."""
+
+
 class CacheFullError(Error):
     """The keyspace is at its cache limit, and its policy cannot evict enough; nothing was written."""
 
@@ -310,6 +314,7 @@ class _Classes:
         lib.CORERING_ERROR_UNKNOWN_ID: UnknownIdError,
         lib.CORERING_ERROR_WRONG_STATE: WrongStateError,
         lib.CORERING_ERROR_CACHE_FULL: CacheFullError,
+        lib.CORERING_ERROR_WRONG_KEY: WrongKeyError,
     }
 
 

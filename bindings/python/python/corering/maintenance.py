@@ -8,6 +8,7 @@ from typing import Any, Optional, Union
 
 from . import errors
 from ._native import ffi, lib
+from .encryption import key_arguments
 from .settings import as_path
 
 _KINDS = {
@@ -57,17 +58,22 @@ class Report:
         return self.problems == 0
 
 
-def check(path: Union[str, os.PathLike[str]]) -> Report:
+def check(path: Union[str, os.PathLike[str]], *, encryption_key: Optional[bytes] = None) -> Report:
     """Verifies every checksum of a database or a backup, and changes nothing.
 
     Damage is reported, not raised. Raises `LockedError` if the database is open for writing.
     """
     raw = ffi.new("corering_report *")
-    errors.check(lib.corering_check(as_path(path), raw))
+    errors.check(lib.corering_check_with_key(as_path(path), *key_arguments(encryption_key), raw))
     return _take_report(raw)
 
 
-def salvage(path: Union[str, os.PathLike[str]], new_path: Union[str, os.PathLike[str]]) -> Report:
+def salvage(
+    path: Union[str, os.PathLike[str]],
+    new_path: Union[str, os.PathLike[str]],
+    *,
+    encryption_key: Optional[bytes] = None,
+) -> Report:
     """Copies the intact data of a closed database or a backup into a new database.
 
     `new_path` must be missing or empty, and `path` is not changed. A key whose newest version is
@@ -75,7 +81,7 @@ def salvage(path: Union[str, os.PathLike[str]], new_path: Union[str, os.PathLike
     before trying again.
     """
     raw = ffi.new("corering_report *")
-    errors.check(lib.corering_salvage(as_path(path), as_path(new_path), raw))
+    errors.check(lib.corering_salvage_with_key(as_path(path), as_path(new_path), *key_arguments(encryption_key), raw))
     return _take_report(raw)
 
 
