@@ -29,7 +29,7 @@ BUILT = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "debug"
 # The order matters: later pages use the service that the first one starts.
 PAGES = ("docs/start.md", "docs/backup.md", "docs/operations.md")
 # These pages assume a running server without TLS or a password, so they get their own.
-PLAIN_PAGES = ("docs/queues.md", "docs/sagas.md")
+PLAIN_PAGES = ("docs/queues.md", "docs/sagas.md", "docs/encryption.md")
 PLAIN_SERVER = """make install
 touch /etc/corering/secrets.env
 echo 'metrics = "127.0.0.1:9121"' >> /etc/corering/corering.toml
