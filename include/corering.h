@@ -312,6 +312,10 @@ enum corering_status
      * The server's reply is malformed. Nothing was written: a write gets OUTCOME_UNKNOWN instead.
      */
     CORERING_ERROR_PROTOCOL = -73,
+    /**
+     * The encryption key is wrong or missing, or the data is not encrypted. Nothing is damaged.
+     */
+    CORERING_ERROR_WRONG_KEY = -90,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L
@@ -1612,6 +1616,13 @@ typedef struct corering_options {
      * retains 256 MiB of history.
      */
     const char *keep_log;
+    /**
+     * The key for encryption at rest: 32 random bytes, or 64 hexadecimal digits with optional
+     * whitespace around them; null: no encryption. A database that is created with a key opens only
+     * with that key, and otherwise fails with WRONG_KEY. The library copies the key.
+     */
+    const void *encryption_key;
+    size_t encryption_key_len;
 } corering_options;
 
 /**
@@ -3202,7 +3213,7 @@ typedef int32_t (*corering_cache_loader)(void *context, struct corering_bytes *v
 /**
  * Every status, in the order of the header.
  */
-#define corering_status_ALL { CORERING_OK, CORERING_NOT_FOUND, CORERING_REFUSED, CORERING_END, CORERING_BUFFER_TOO_SMALL, CORERING_DAMAGED, CORERING_UNAVAILABLE, CORERING_ERROR_INVALID_ARGUMENT, CORERING_ERROR_INVALID_HANDLE, CORERING_ERROR_CLOSED, CORERING_ERROR_FORKED, CORERING_ERROR_ABI_MISMATCH, CORERING_ERROR_TOO_MANY_HANDLES, CORERING_ERROR_PANIC, CORERING_ERROR_KEY_TOO_LARGE, CORERING_ERROR_VALUE_TOO_LARGE, CORERING_ERROR_BATCH_TOO_LARGE, CORERING_ERROR_CROSS_SHARD, CORERING_ERROR_NOT_AN_INTEGER, CORERING_ERROR_OVERFLOW, CORERING_ERROR_BUSY, CORERING_ERROR_NO_SPACE, CORERING_ERROR_POISONED, CORERING_ERROR_LOCKED, CORERING_ERROR_CORRUPT, CORERING_ERROR_INCOMPATIBLE, CORERING_ERROR_UNSUPPORTED, CORERING_ERROR_IO, CORERING_ERROR_LOCK_HELD, CORERING_ERROR_LOCK_TIMEOUT, CORERING_ERROR_NOT_HELD, CORERING_ERROR_WRONG_TOKEN, CORERING_ERROR_LEASE_EXPIRED, CORERING_ERROR_FENCED, CORERING_ERROR_NO_SESSION, CORERING_ERROR_WRONG_SECRET, CORERING_ERROR_DEADLOCK, CORERING_ERROR_OTHER_PERMITS, CORERING_ERROR_COMPACTED, CORERING_ERROR_LAGGED, CORERING_ERROR_LOCK_NOT_YET, CORERING_ERROR_CONFLICT, CORERING_ERROR_TRANSACTION_ENDED, CORERING_ERROR_TRANSACTION_TOO_OLD, CORERING_ERROR_TRANSACTION_TOO_LARGE, CORERING_ERROR_NO_SAVEPOINT, CORERING_ERROR_READ_ONLY, CORERING_ERROR_CONDITION_FAILED, CORERING_ERROR_STALE, CORERING_ERROR_UNKNOWN_ID, CORERING_ERROR_WRONG_STATE, CORERING_ERROR_CACHE_FULL, CORERING_ERROR_DISCONNECTED, CORERING_ERROR_OUTCOME_UNKNOWN, CORERING_ERROR_DENIED, CORERING_ERROR_PROTOCOL, }
+#define corering_status_ALL { CORERING_OK, CORERING_NOT_FOUND, CORERING_REFUSED, CORERING_END, CORERING_BUFFER_TOO_SMALL, CORERING_DAMAGED, CORERING_UNAVAILABLE, CORERING_ERROR_INVALID_ARGUMENT, CORERING_ERROR_INVALID_HANDLE, CORERING_ERROR_CLOSED, CORERING_ERROR_FORKED, CORERING_ERROR_ABI_MISMATCH, CORERING_ERROR_TOO_MANY_HANDLES, CORERING_ERROR_PANIC, CORERING_ERROR_KEY_TOO_LARGE, CORERING_ERROR_VALUE_TOO_LARGE, CORERING_ERROR_BATCH_TOO_LARGE, CORERING_ERROR_CROSS_SHARD, CORERING_ERROR_NOT_AN_INTEGER, CORERING_ERROR_OVERFLOW, CORERING_ERROR_BUSY, CORERING_ERROR_NO_SPACE, CORERING_ERROR_POISONED, CORERING_ERROR_LOCKED, CORERING_ERROR_CORRUPT, CORERING_ERROR_INCOMPATIBLE, CORERING_ERROR_UNSUPPORTED, CORERING_ERROR_IO, CORERING_ERROR_LOCK_HELD, CORERING_ERROR_LOCK_TIMEOUT, CORERING_ERROR_NOT_HELD, CORERING_ERROR_WRONG_TOKEN, CORERING_ERROR_LEASE_EXPIRED, CORERING_ERROR_FENCED, CORERING_ERROR_NO_SESSION, CORERING_ERROR_WRONG_SECRET, CORERING_ERROR_DEADLOCK, CORERING_ERROR_OTHER_PERMITS, CORERING_ERROR_COMPACTED, CORERING_ERROR_LAGGED, CORERING_ERROR_LOCK_NOT_YET, CORERING_ERROR_CONFLICT, CORERING_ERROR_TRANSACTION_ENDED, CORERING_ERROR_TRANSACTION_TOO_OLD, CORERING_ERROR_TRANSACTION_TOO_LARGE, CORERING_ERROR_NO_SAVEPOINT, CORERING_ERROR_READ_ONLY, CORERING_ERROR_CONDITION_FAILED, CORERING_ERROR_STALE, CORERING_ERROR_UNKNOWN_ID, CORERING_ERROR_WRONG_STATE, CORERING_ERROR_CACHE_FULL, CORERING_ERROR_DISCONNECTED, CORERING_ERROR_OUTCOME_UNKNOWN, CORERING_ERROR_DENIED, CORERING_ERROR_PROTOCOL, CORERING_ERROR_WRONG_KEY, }
 
 #ifdef __cplusplus
 extern "C" {
@@ -3334,7 +3345,7 @@ corering_status corering_read_options_init(struct corering_read_options *options
  * Writes: the handle to `db`, null on failure.
  * Threads: any. It starts a thread for each shard; blocks while the log is replayed.
  * Status: OK; ABI_MISMATCH; INVALID_ARGUMENT; LOCKED (the message names the holder); CORRUPT; INCOMPATIBLE;
- *   UNSUPPORTED (io_uring or locked memory; the message says what to do); NO_SPACE; IO.
+ *   UNSUPPORTED (io_uring or locked memory; the message says what to do); NO_SPACE; IO; WRONG_KEY.
  * Safety: `path` is zero-terminated; `options` is null or begins with its size; `db` is writable.
  */
 corering_status corering_open(uint32_t abi_version,
@@ -5785,6 +5796,91 @@ corering_status corering_destroy(const char *dir, struct corering_report *report
  * Safety: `report` is null or points to a `corering_report`.
  */
 corering_status corering_report_free(struct corering_report *report);
+
+/**
+ * Like `corering_check`, with a key as in `corering_options.encryption_key`.
+ *
+ * Owns: as for `corering_check`.
+ * Writes: as for `corering_check`.
+ * Threads: any; blocks while all files are read.
+ * Status: those of `corering_check`; WRONG_KEY.
+ * Safety: as for `corering_check`; `key` has `key_len` bytes.
+ */
+corering_status corering_check_with_key(const char *dir,
+                                        const void *key,
+                                        size_t key_len,
+                                        struct corering_report *report);
+
+/**
+ * Like `corering_salvage`, with a key as in `corering_options.encryption_key`. The new database
+ * has the same key.
+ *
+ * Owns: as for `corering_salvage`.
+ * Writes: as for `corering_salvage`.
+ * Threads: as for `corering_salvage`.
+ * Status: those of `corering_salvage`; WRONG_KEY.
+ * Safety: as for `corering_salvage`; `key` has `key_len` bytes.
+ */
+corering_status corering_salvage_with_key(const char *dir,
+                                          const char *new_dir,
+                                          const void *key,
+                                          size_t key_len,
+                                          struct corering_report *report);
+
+/**
+ * Like `corering_restore_reached`, with a key as in `corering_options.encryption_key`. The new
+ * database has the same key.
+ *
+ * Owns: nothing.
+ * Writes: as for `corering_restore_reached`.
+ * Threads: any; blocks while the backup is read.
+ * Status: those of `corering_restore`; WRONG_KEY.
+ * Safety: as for `corering_restore_reached`; `key` has `key_len` bytes.
+ */
+corering_status corering_restore_with_key(const char *image,
+                                          const char *log,
+                                          uint64_t until_ms,
+                                          const char *dir,
+                                          const void *key,
+                                          size_t key_len,
+                                          uint64_t *version,
+                                          uint64_t *time_ms);
+
+/**
+ * Replaces the encryption key of the closed database or the backup in `dir`, without rewriting
+ * its data. After a failure or a crash, repeat the call.
+ *
+ * Owns: nothing.
+ * Writes: nothing.
+ * Threads: any; blocks until the change is durable.
+ * Status: OK, also if `dir` has the new key already; WRONG_KEY; INVALID_ARGUMENT; LOCKED; CORRUPT;
+ *   IO, also if `dir` does not exist.
+ * Safety: `dir` is zero-terminated; each key has the given length.
+ */
+corering_status corering_rotate_key(const char *dir,
+                                    const void *old_key,
+                                    size_t old_key_len,
+                                    const void *new_key,
+                                    size_t new_key_len);
+
+/**
+ * Encrypts, decrypts or re-encrypts the closed database in `dir` by copying it into `new_dir`,
+ * which must be missing or empty. A null key means "not encrypted". After a failure or a crash,
+ * `new_dir` does not open; repeat the call.
+ *
+ * Owns: nothing.
+ * Writes: nothing.
+ * Threads: any; blocks while the data is copied.
+ * Status: OK; WRONG_KEY; INVALID_ARGUMENT; LOCKED; CORRUPT at any damage; INCOMPATIBLE;
+ *   UNSUPPORTED; NO_SPACE; IO, also if `dir` does not exist.
+ * Safety: `dir` and `new_dir` are zero-terminated; each key has the given length.
+ */
+corering_status corering_convert(const char *dir,
+                                 const char *new_dir,
+                                 const void *old_key,
+                                 size_t old_key_len,
+                                 const void *new_key,
+                                 size_t new_key_len);
 
 /**
  * Encodes a tuple as a key, in the format of FoundationDB's tuple layer. Packed tuples sort as the

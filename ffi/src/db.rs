@@ -122,7 +122,7 @@ impl Db {
 /// Writes: the handle to `db`, null on failure.
 /// Threads: any. It starts a thread for each shard; blocks while the log is replayed.
 /// Status: OK; ABI_MISMATCH; INVALID_ARGUMENT; LOCKED (the message names the holder); CORRUPT; INCOMPATIBLE;
-///   UNSUPPORTED (io_uring or locked memory; the message says what to do); NO_SPACE; IO.
+///   UNSUPPORTED (io_uring or locked memory; the message says what to do); NO_SPACE; IO; WRONG_KEY.
 /// Safety: `path` is zero-terminated; `options` is null or begins with its size; `db` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_open(

@@ -330,7 +330,7 @@ fn a_watch_reads_history_and_refuses_an_altered_record() {
     let first_key = || {
         let (engine, options) = (open(dir.path()), WatchOptions { from: Some(from), ..WatchOptions::default() });
         let watch = engine.client().watch(KS, WatchKeys::Prefix(SECRET.into()), options)?;
-        watch.next(Some(Duration::from_secs(60))).map(|event| event.unwrap().changes[0].key.to_vec())
+        watch.wait(Some(Duration::from_secs(60))).map(|event| event.unwrap().changes[0].key.to_vec())
     };
     assert_eq!(first_key().unwrap(), name(0));
     let (path, mut bytes) = files(&dir.path().join("shard-0000/wal")).pop_first().unwrap();

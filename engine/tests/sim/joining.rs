@@ -591,7 +591,7 @@ fn a_replica_whose_disk_was_rolled_back_gets_a_new_snapshot() {
 
 #[test]
 fn encrypted_replicas_join_and_recover_under_faults() {
-    for seed in seeds_from_env(0..3) {
+    for seed in corering_simulator::harness::seeds_from_env(0..3) {
         let totals = run_with(seed, |group, rng| {
             group.shared.is_encrypted.set(true);
             grow_with_faults(group, rng)
