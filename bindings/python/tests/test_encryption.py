@@ -6,9 +6,8 @@ import os
 import pickle
 from pathlib import Path
 
-import pytest
-
 import corering
+import pytest
 
 KEY, OTHER = os.urandom(32), os.urandom(32).hex().encode()
 
