@@ -399,10 +399,10 @@ void encryption(const std::string &dir) {
     };
     db::open(dir + "-plain").put("k", "v");
     db::convert(dir + "-plain", dir, {}, first);
-    CHECK(db::try_open(dir).status() == CORERING_ERROR_WRONG_KEY);
-    CHECK(db::try_open(dir + "-empty", with(corering::encryption_key(""))).status() == invalid);
+    CHECK(code(db::try_open(dir)) == CORERING_ERROR_WRONG_KEY);
+    CHECK(code(db::try_open(dir + "-empty", with(corering::encryption_key("")))) == invalid);
     db::rotate_key(dir, first, second);
-    CHECK(db::try_check(dir, first).status() == CORERING_ERROR_WRONG_KEY && db::check(dir, second).clean());
+    CHECK(code(db::try_check(dir, first)) == CORERING_ERROR_WRONG_KEY && db::check(dir, second).clean());
     db::open(dir, with(second)).backup(dir + "-backup");
     db::restore(dir + "-backup", dir + "-restored", {}, {}, second);
     CHECK(db::salvage(dir + "-restored", dir + "-salvaged", second).keys == 1);
