@@ -28,7 +28,7 @@ BUILT = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "debug"
 # The order matters: later pages use the service that the first one starts.
 PAGES = ("docs/start.md", "docs/backup.md")
 # These pages assume a running server without TLS or a password, so they get their own.
-PLAIN_PAGES = ("docs/queues.md", "docs/sagas.md", "docs/console.md", "docs/migration.md")
+PLAIN_PAGES = ("docs/queues.md", "docs/sagas.md", "docs/console.md", "docs/migration.md", "docs/encryption.md")
 PLAIN_SERVER = """make install
 touch /etc/corering/secrets.env
 systemctl start corering

@@ -8,6 +8,7 @@ pub mod cluster;
 mod cluster_demo;
 mod connect;
 pub mod generate;
+pub mod encryption;
 mod last_entry;
 mod live;
 pub mod locks;
@@ -41,6 +42,7 @@ pub fn command() -> Command {
         .subcommand(salvage::command())
         .subcommand(transfer::import_command())
         .subcommand(transfer::export_command())
+        .subcommand(encryption::command())
         .subcommand(cache::command())
         .subcommand(locks::command())
         .subcommand(services::queues_command())

@@ -12,6 +12,7 @@ mod compressed;
 mod copy_marker;
 mod der;
 mod edits;
+mod encryption;
 mod entry;
 mod entry_log;
 mod ephemeral;
@@ -71,6 +72,7 @@ pub const TARGETS: &[Target] = targets![
     copy_marker,
     der,
     edits,
+    encryption,
     entry,
     entry_log,
     ephemeral,

@@ -24,6 +24,7 @@ from .connecting import connect
 from .database import Batch, Database, Snapshot, restore
 from .database import open_database as open
 from .deadlines import deadline
+from .encryption import convert, rotate_key
 from .errors import (
     AbiMismatchError,
     BatchTooLargeError,
@@ -74,6 +75,7 @@ from .errors import (
     UnknownIdError,
     UnsupportedError,
     ValueTooLargeError,
+    WrongKeyError,
     WrongSecretError,
     WrongStateError,
     WrongTokenError,
@@ -206,12 +208,14 @@ __all__ = [
     "ValueTooLargeError",
     "Verdict",
     "Watch",
+    "WrongKeyError",
     "WrongSecretError",
     "WrongStateError",
     "WrongTokenError",
     "aio",
     "check",
     "connect",
+    "convert",
     "deadline",
     "destroy",
     "open",
@@ -219,6 +223,7 @@ __all__ = [
     "pack_range",
     "recipes",
     "restore",
+    "rotate_key",
     "salvage",
     "unpack",
 ]
