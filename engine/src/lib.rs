@@ -15,6 +15,7 @@ pub mod engine;
 pub mod eviction;
 mod open;
 pub mod prelude;
+pub mod prepared;
 pub mod receipts;
 mod released;
 pub mod replication;

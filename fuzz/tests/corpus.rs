@@ -133,6 +133,7 @@ for_each_target!(
     number,
     page,
     peer,
+    prepared,
     proposal,
     range_tombstone,
     rdb,
@@ -166,7 +167,7 @@ const WITHOUT_DECODER: [&str; 7] =
     ["commit_outcome", "damage", "lib", "mirror_file", "mod", "pending_load", "placement"];
 
 /// The other decoders: those of the log buffer, of forwarding and of client input.
-const OTHER_DECODERS: [&str; 12] = [
+const OTHER_DECODERS: [&str; 13] = [
     "calls",
     "der",
     "forwarding",
@@ -174,6 +175,7 @@ const OTHER_DECODERS: [&str; 12] = [
     "log_buffer",
     "long_double",
     "number",
+    "prepared",
     "rdb",
     "receipts",
     "reply",

@@ -204,6 +204,18 @@ pub enum Canary {
     IgnoreCacheReads,
     /// A write is accepted although the cache is full (`tests/sim/eviction.rs`).
     AdmitOverLimit,
+    /// Law 24: a name that was resolved is prepared again (`tests/sim/prepared/`).
+    PrepareTwice,
+    /// Law 25: an open forgets the intents of reads (`tests/sim/prepared/`).
+    ForgetReadIntents,
+    /// Law 25: a lock that guards a prepared transaction is granted anew (`tests/sim/prepared/`).
+    GrantGuardedLock,
+    /// Law 25: a follower reads past an intent (`tests/sim/prepared/`).
+    FollowerIgnoresIntents,
+    /// Law 26: a collection expires under a prepare that extends it (`tests/sim/prepared/`).
+    ExpireUnderPrepare,
+    /// Law 26: a full disk refuses a resolve (`tests/sim/prepared/`).
+    RefuseResolveForSpace,
     /// Law 14: a lock operation writes no receipt (`tests/sim/receipts.rs`).
     OmitLockReceipt,
     /// Law 15: a retry reads receipts while commits are in flight (`tests/sim/receipts.rs`).

@@ -18,6 +18,8 @@ impl FeatureLevel {
     pub const RAFT_RS: FeatureLevel = FeatureLevel(1);
     /// Followers serve clients themselves, and every leader answers their requests.
     pub const EVERY_NODE_SERVES: FeatureLevel = FeatureLevel(2);
+    /// Replicas honour the intents of prepared transactions.
+    pub const PREPARED_TRANSACTIONS: FeatureLevel = FeatureLevel(3);
     /// The level of this build.
-    pub const CURRENT: FeatureLevel = FeatureLevel::EVERY_NODE_SERVES;
+    pub const CURRENT: FeatureLevel = FeatureLevel::PREPARED_TRANSACTIONS;
 }

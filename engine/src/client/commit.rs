@@ -18,9 +18,12 @@ use corering_txn::{TxError, TxNumber, TxStatus};
 
 use super::transaction::{Key, TransactionId, UpdateResults};
 use super::{Client, Isolation, Keys, Snapshot, Transaction, TransactionOptions, WriteOptions};
+use crate::ScanRange;
+use crate::prepared::{Prepare, ReadSet};
 use crate::receipts::{Receipt, RequestId};
 use crate::shard::cross_shard::{CrossShardOp, CrossShardProgram, ReadScope};
 use crate::shard::deferred::Deferred;
+use crate::shard::dropped_keyspaces::DroppedKeyspaces;
 use crate::shard::tx::TxWrite;
 use crate::shard::{Request, Tx, UpdateResult};
 
@@ -57,6 +60,14 @@ pub(super) struct PreparedCommit {
     /// The shards on which it holds key locks.
     pub shards: BTreeSet<ShardId>,
     pub request: Option<Box<RequestId>>,
+    pub first_phase: Option<Box<FirstPhase>>,
+}
+
+/// Makes a commit store a prepared record instead of its writes.
+pub(super) struct FirstPhase {
+    pub prepare: Prepare,
+    pub id: TransactionId,
+    pub dropped: Arc<DroppedKeyspaces>,
 }
 
 /// The deferred operations of a commit. They precede its buffered writes.
@@ -196,11 +207,32 @@ struct CommitProgram {
     completer: Completer<CommitTs>,
     writer_tag: u64,
     request: Option<Box<RequestId>>,
+    first_phase: Option<Box<FirstPhase>>,
+}
+
+impl CommitProgram {
+    /// What the validation and the deferred operations depend on.
+    fn read_set(&self) -> ReadSet {
+        let mut reads = ReadSet::default();
+        reads.keys.extend(self.validation.checked_reads().map(|(key, _)| key.clone()));
+        for op in self.deferred.iter().flat_map(|deferred| &deferred.ops) {
+            let key = if let Deferred::Call(call) = op { Some(call.key()) } else { op.key() };
+            reads.keys.extend(key.map(|(keyspace, key)| (keyspace, key.to_vec())));
+        }
+        if self.validation.isolation == Isolation::StrictSerializable {
+            for Range { keyspace, lower, upper, .. } in self.validation.scans.iter().cloned() {
+                reads.ranges.push(ScanRange { keyspace, lower, upper, reverse: false });
+            }
+            reads.ranges_expire = self.validation.expires;
+        }
+        reads
+    }
 }
 
 impl CrossShardProgram for CommitProgram {
     fn run(&mut self, tx: &mut Tx<'_>) -> Result<()> {
         tx.set_writer_tag(self.writer_tag);
+        tx.is_transaction = true;
         let written = self.writes.keys().chain(self.deferred.iter().flat_map(|deferred| &deferred.written));
         if let Err(conflict) = self.validation.run(tx, written.clone()) {
             if let Err(error) = self.validation.record_conflicts(tx, written.clone()) {
@@ -218,6 +250,9 @@ impl CrossShardProgram for CommitProgram {
             deferred.resolve(tx)?;
         }
         self.writes.iter().try_for_each(|((keyspace, key), write)| tx.apply_buffered(*keyspace, key, write))?;
+        if let Some(phase) = &self.first_phase {
+            tx.prepare(&phase.prepare, Some(phase.id), self.read_set(), &phase.dropped)?;
+        }
         if let Some(request) = &self.request {
             let results = self.deferred.as_ref().map_or(&[][..], |deferred| &deferred.results);
             tx.put_receipt(&Receipt::of_updates(**request, results));
@@ -243,7 +278,7 @@ impl Client {
         guards: Vec<Guard>,
         options: WriteOptions,
     ) -> Pending<CommitTs> {
-        let PreparedCommit { validation, writes, mut deferred, mut shards, request } = prepared;
+        let PreparedCommit { validation, writes, mut deferred, mut shards, request, first_phase } = prepared;
         if let Some(deferred) = &mut deferred {
             deferred.classify_keys(&validation.reads);
             shards.append(&mut deferred.shards);
@@ -252,7 +287,9 @@ impl Client {
         let reads = if deferred.is_some() { ReadScope::Latest } else { ReadScope::Visible };
         let read = validation.checked_reads().map(|(key, _)| key);
         shards.extend(read.chain(writes.keys()).map(|(_, key)| self.shard_of(key)));
-        if validation.isolation == Isolation::StrictSerializable && !validation.scans.is_empty() {
+        if first_phase.is_some()
+            || validation.isolation == Isolation::StrictSerializable && !validation.scans.is_empty()
+        {
             shards.extend(self.shards_of_keys(Keys::All).unwrap_or_default());
         }
         let guards = match self.route_guards(guards) {
@@ -271,6 +308,7 @@ impl Client {
             completer,
             writer_tag: self.writer_tag,
             request,
+            first_phase,
         });
         let level = self.level_of(options.durability);
         self.try_execute(CrossShardOp { key_shards: shards, guards, program, level, reads, releases_locks_of });

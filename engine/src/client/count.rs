@@ -53,6 +53,7 @@ impl Client {
         // A forked child, whose database is always read-only, must not lock the shards.
         if is_from_start
             && !self.shared.read_only
+            && !self.has_intents()
             && range.upper == Bound::Unbounded
             && let Some(count) = self.maintained_count(range.keyspace)?
             // Expired keys may be counted for a moment longer.

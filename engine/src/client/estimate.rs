@@ -29,7 +29,7 @@ impl Client {
     /// of the stored versions in the range are live, or if a few values that are not yet in a table
     /// hold most of the bytes.
     pub fn estimate(&self, range: ScanRange) -> Result<Estimate> {
-        self.estimate_at(&self.view()?, range)
+        self.estimate_at(&self.ignoring_intents().view()?, range)
     }
 
     /// Like [`Client::estimate`], in a snapshot.

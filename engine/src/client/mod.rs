@@ -18,6 +18,7 @@ mod leader;
 mod load;
 mod lock;
 mod pinned;
+mod prepared;
 mod range_delete;
 mod read;
 mod read_view;
@@ -140,6 +141,7 @@ pub struct Client {
     shared: Arc<ClientShared>,
     /// The tag by which a `Follower` recognizes this client's writes, or zero for none.
     writer_tag: u64,
+    ignores_intents: bool,
 }
 
 /// The context of a task that runs on a shard thread.
@@ -155,7 +157,7 @@ pub struct Local {
 
 impl Client {
     pub(crate) fn new(shared: Arc<ClientShared>) -> Client {
-        Client { shared, writer_tag: 0 }
+        Client { shared, writer_tag: 0, ignores_intents: false }
     }
 
     /// Returns a client whose writes carry the tag `mark`, by which a [`crate::Follower`]

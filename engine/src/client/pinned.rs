@@ -65,7 +65,7 @@ impl Deref for PinnedValue {
 impl Client {
     /// Like [`Client::get`], but borrows the value instead of copying it.
     pub fn get_pinned(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<PinnedValue>> {
-        let (state, at) = self.handle_of(key).view.latest();
+        let (state, at) = self.view_for_read(keyspace, key)?.latest();
         self.pin(&state, keyspace, key, at, || self.shared.clock.now())
     }
 
@@ -74,6 +74,7 @@ impl Client {
     pub fn get_pinned_at(&self, snapshot: &Snapshot, keyspace: Keyspace, key: &[u8]) -> Result<Option<PinnedValue>> {
         let view = &self.handle_of(key).view;
         let (state, at) = view.at(snapshot.read_ts(view.id));
+        snapshot.check_intents(keyspace, key, at, &*self.shared.clock)?;
         self.pin(&state, keyspace, key, at, || snapshot.now())
     }
 

@@ -49,7 +49,7 @@ impl Client {
     /// Like [`Client::get`], but passes the value to `f` by reference instead of copying it.
     #[inline]
     pub fn get_with<T>(&self, keyspace: Keyspace, key: &[u8], f: impl FnOnce(Option<ValueRef<'_>>) -> T) -> Result<T> {
-        let (state, at) = self.handle_of(key).view.latest();
+        let (state, at) = self.view_for_read(keyspace, key)?.latest();
         let found = match self.shared.read_flags.load(Ordering::Acquire) {
             0 => state.get(keyspace, key, at)?,
             _ => self.get_and_record(&state, keyspace, key, at)?,
@@ -106,7 +106,7 @@ impl Client {
         key: &[u8],
         stored: ValueRef<'_>,
     ) -> Result<Value> {
-        let look = Look { shard: self.shard_of(key), state, at: stored.version, clock: &*self.shared.clock };
+        let look = Look::new(self.shard_of(key), state, stored.version, &*self.shared.clock);
         reassemble(&look, keyspace, key, stored)
     }
 
@@ -126,6 +126,9 @@ impl Client {
         keys: &[&[u8]],
         mut f: impl FnMut(Option<ValueRef<'_>>),
     ) -> Result<()> {
+        if self.has_intents() {
+            keys.iter().try_for_each(|key| self.view_for_read(keyspace, key).map(drop))?;
+        }
         for keys in keys.chunks(TOGETHER) {
             let views = self.views_of(keys);
             self.begin_reads(keyspace, keys)?;
@@ -172,6 +175,7 @@ impl Client {
         self.begin_read(keyspace, key)?;
         let shard = &self.handle_of(key).view;
         let (state, at) = shard.at(snapshot.read_ts(shard.id));
+        snapshot.check_intents(keyspace, key, at, &*self.shared.clock)?;
         let found = state.get(keyspace, key, at)?;
         match live(found, || snapshot.now()) {
             Some(stored) if stored.kind == Kind::PIECES => self.assemble_value(&state, keyspace, key, stored).map(Some),

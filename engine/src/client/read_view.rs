@@ -14,9 +14,11 @@ impl Client {
     /// [`Client::get`] would see at one moment.
     pub fn look<T>(&self, key: &[u8], f: impl FnOnce(&Look<'_>) -> T) -> Result<T> {
         let view = &self.handle_of(key).view;
+        let intents =
+            &if view.intents.any() && !self.ignores_intents { view.intents.current() } else { Default::default() };
         let (state, at) = view.latest();
         self.check_open()?;
-        Ok(f(&Look { shard: view.id, state: &state, at, clock: &*self.shared.clock }))
+        Ok(f(&Look { shard: view.id, state: &state, at, clock: &*self.shared.clock, intents }))
     }
 
     /// Like [`Client::look`], but reads from a snapshot.
@@ -25,7 +27,7 @@ impl Client {
         let view = &self.handle_of(key).view;
         let (state, at) = view.at(snapshot.read_ts(view.id));
         let clock = SnapshotClock { clock: &*self.shared.clock, snapshot };
-        Ok(f(&Look { shard: view.id, state: &state, at, clock: &clock }))
+        Ok(f(&Look { shard: view.id, state: &state, at, clock: &clock, intents: &snapshot.intents }))
     }
 }
 

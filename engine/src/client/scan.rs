@@ -8,15 +8,18 @@ use corering_base::ids::{CommitTs, Keyspace, Kind, ShardId};
 use corering_base::now::Now;
 use corering_base::pending::{Helper, Pending, pending};
 use corering_base::value::{Entry, Value, ValueRef};
+use corering_format::range_tombstone::RangeTombstone;
 use corering_lsm::deleted_ranges::DeletedRangeIndex;
 use corering_lsm::merge::Direction;
 use corering_lsm::merged_scan::{MergedScan, OwnershipFilter, ScanPart};
 use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
-use corering_runtime::LocalFuture;
+use corering_runtime::{Clock, LocalFuture};
+use corering_txn::TxError;
 use corering_txn::snapshots::RegisteredSnapshot;
 
 use super::Client;
+use crate::prepared::IntentSet;
 use crate::shard::{Request, ShardHandle};
 
 /// Attempts to read the watermarks of all shards consistently, before falling back to locking the
@@ -31,6 +34,8 @@ const ROWS_PER_SEEK: u64 = 64;
 /// and so are values that expire meanwhile.
 pub struct Snapshot {
     registered: RegisteredSnapshot,
+    /// The intents that stood when it was taken. It cannot tell whether their writes precede it.
+    pub(super) intents: IntentSet,
 }
 
 impl Snapshot {
@@ -40,6 +45,23 @@ impl Snapshot {
 
     pub(super) fn now(&self) -> Now {
         self.registered.now()
+    }
+
+    #[inline(always)]
+    pub(super) fn check_intents(&self, keyspace: Keyspace, key: &[u8], at: CommitTs, clock: &dyn Clock) -> Result<()> {
+        if !self.intents.is_empty() && self.intents.holds_read(keyspace, key, at, clock) {
+            return Err(Error::Tx(TxError::Kept { key: key.into() }));
+        }
+        Ok(())
+    }
+
+    fn check_scan_intents(&self, range: &ScanRange, clock: &dyn Clock) -> Result<()> {
+        if self.intents.is_empty() {
+            return Ok(());
+        }
+        // A resolve holds all shards, so none shows a later commit before it.
+        let held = range.bounds().and_then(|range| self.intents.held_against_scan(&range, self.version(), clock));
+        held.map_or(Ok(()), |key| Err(Error::Tx(TxError::Kept { key: key.into() })))
     }
 
     /// Returns the newest commit number in the snapshot.
@@ -65,6 +87,11 @@ impl ScanRange {
     /// Returns the range of all keys in a keyspace, ascending.
     pub fn all(keyspace: Keyspace) -> ScanRange {
         ScanRange { keyspace, lower: Bound::Unbounded, upper: Bound::Unbounded, reverse: false }
+    }
+
+    /// `None` if the range holds no key.
+    pub(crate) fn bounds(&self) -> Option<RangeTombstone> {
+        RangeTombstone::new(self.keyspace, self.lower.as_ref(), self.upper.as_ref())
     }
 
     /// Returns the direction in which the range is scanned.
@@ -291,6 +318,11 @@ impl Client {
     /// Takes a snapshot of what is visible on all shards at one moment, including all acknowledged
     /// writes. It never waits.
     pub(super) fn visible_view(&self) -> Snapshot {
+        let (registered, intents) = self.with_intents(|| self.register_visible());
+        Snapshot { registered, intents }
+    }
+
+    fn register_visible(&self) -> RegisteredSnapshot {
         let shards = &self.shared.shards;
         let read = || -> Vec<CommitTs> { shards.iter().map(|handle| handle.view.visible()).collect() };
         // Watermarks only increase, so values that are read twice also held between the two reads.
@@ -306,13 +338,12 @@ impl Client {
             None
         };
         let (snapshots, clock) = (&self.shared.snapshots, &*self.shared.clock);
-        let registered = snapshots.register_visible(clock, double_collect).unwrap_or_else(|| {
+        snapshots.register_visible(clock, double_collect).unwrap_or_else(|| {
             // The shards are too busy for that. No watermark moves while all shards are held.
             let all: Vec<&Arc<ShardHandle>> = shards.iter().collect();
             let held = ShardHandle::with_cores(&all, |_| snapshots.register_visible(clock, || Some(read().into())));
             held.expect("the watermarks were supplied")
-        });
-        Snapshot { registered }
+        })
     }
 
     /// Registers a snapshot, and fences each shard that has older commits in flight.
@@ -321,12 +352,12 @@ impl Client {
             // All shards have the same watermark.
             return Ok((self.view()?, Vec::new()));
         }
-        let registered = self.shared.snapshots.register(&*self.shared.clock);
+        let (registered, intents) = self.with_intents(|| self.shared.snapshots.register(&*self.shared.clock));
         self.check_open()?;
         let at = registered.newest();
         let unsettled = self.shared.shards.iter().filter(|handle| !handle.view.is_settled(at));
         let waits = unsettled.map(fence).collect();
-        Ok((Snapshot { registered }, waits))
+        Ok((Snapshot { registered, intents }, waits))
     }
 
     /// Scans `range` in a snapshot, in key order across all shards.
@@ -341,6 +372,7 @@ impl Client {
 
     /// Like [`Client::scan`], when the memtables are known to be sorted.
     pub(super) fn scan_sorted(&self, snapshot: &Snapshot, range: ScanRange) -> Result<Scan> {
+        snapshot.check_scan_intents(&range, &*self.shared.clock)?;
         // Register separately, so that the snapshot can be dropped before the scan.
         let view = self.shared.snapshots.register_at(&snapshot.registered);
         self.begin_scan(range, view)
@@ -350,8 +382,9 @@ impl Client {
     pub fn scan_async(&self, snapshot: &Snapshot, range: ScanRange) -> LocalFuture<'static, Result<Scan>> {
         let client = self.clone();
         let view = self.shared.snapshots.register_at(&snapshot.registered);
+        let unheld = snapshot.check_scan_intents(&range, &*self.shared.clock);
         Box::pin(async move {
-            client.check_open()?;
+            client.check_open().and(unheld)?;
             for wait in client.request_sorting() {
                 wait.await?;
             }
@@ -380,6 +413,7 @@ impl Client {
     /// Like [`Client::scan_sorted`], for a scan that is read only while `snapshot` lives.
     pub(super) fn scan_within(&self, snapshot: &Snapshot, range: ScanRange) -> Result<Scan> {
         self.check_open()?;
+        snapshot.check_scan_intents(&range, &*self.shared.clock)?;
         let assembler = self.assembler(range.keyspace);
         Ok(Scan { merged: self.merged_scan(range, &snapshot.registered)?, _view: None, rows: 0, assembler })
     }

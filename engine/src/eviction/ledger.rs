@@ -84,6 +84,7 @@ impl Ledger {
         self.evictable().includes(key.expiry)
             && self.usage.counts(key.expiry, key.version)
             && (shard.ephemerals.owner(self.keyspace, key.key).is_none() || planted(Canary::EvictEphemeralKey))
+            && !(shard.intents.any() && shard.intents.current().holds_write(self.keyspace, key.key))
     }
 
     /// Brings the totals of all shards up to date.

@@ -43,6 +43,7 @@ pub(crate) struct ShardData<'a> {
     pub state: Guard<Arc<ReadState>>,
     pub ring: &'a Ring,
     pub ephemerals: &'a Ephemerals,
+    pub intents: &'a crate::prepared::Intents,
     pub clock: &'a dyn Clock,
     pub timestamps: &'a Timestamps,
 }

@@ -145,7 +145,13 @@ impl FollowerDb {
         let mut db = recover_database(host, options, time, Some(Arc::clone(&clock) as Arc<dyn Clock>)).await?;
         let timestamps = Arc::<Timestamps>::default();
         let snapshots = Arc::new(Snapshots::new(Arc::clone(&timestamps)));
-        let readers = FollowerParams { timestamps, snapshots, clock: read_clock, requests: Arc::default() };
+        let readers = FollowerParams {
+            timestamps,
+            snapshots,
+            clock: read_clock,
+            requests: Arc::default(),
+            intents: Arc::default(),
+        };
         let started = async {
             let decided = commit_outcomes::resolve(&db.root, &mut db.home, &db.workers).await?;
             Ok((decided, broadcast(&db.workers, |_, reply| OpenCommand::Follow(readers.clone(), reply)).await?))

@@ -103,7 +103,7 @@ pub async fn serve(
     };
     let journal = Arc::new(journal);
     let report = OpenReport::new(superblock.db_id, workers.iter().map(|s| s.opened.report.clone()).collect(), found);
-    let dropped_keyspaces = Arc::default();
+    let (dropped_keyspaces, intents) = (Arc::default(), Arc::default());
     let mut results = Vec::new();
     for shard in &workers {
         let order = ServeParams {
@@ -116,6 +116,7 @@ pub async fn serve(
             root: Arc::clone(&root),
             visible: start,
             dropped_keyspaces: Arc::clone(&dropped_keyspaces),
+            intents: Arc::clone(&intents),
             journal: Arc::clone(&journal),
         };
         let (reply, response) = pending(None);

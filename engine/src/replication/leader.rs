@@ -100,6 +100,10 @@ impl LeaderGroup for GroupInTerm {
         self.group.has_lease(self.term)
     }
 
+    fn honours_intents(&self) -> bool {
+        self.group.feature_level() >= FeatureLevel::PREPARED_TRANSACTIONS
+    }
+
     fn retained(&self) -> Range<u64> {
         self.group.retained_after().0..self.group.status().commit_index.0
     }

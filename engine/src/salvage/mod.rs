@@ -246,7 +246,7 @@ fn audit_target(to: &Path, keyspaces: &[Keyspace], losses: &mut Losses<'_>) -> R
     let engine = Engine::open(to, options)?;
     let client = engine.client();
     let (mut keys, mut occupied) = (0, Vec::new());
-    let snapshot = client.view()?;
+    let snapshot = client.ignoring_intents().view()?;
     for keyspace in keyspaces.iter().copied().filter(|keyspace| *keyspace < Keyspace::FIRST_INTERNAL) {
         let keys_before = keys;
         let mut scan = client.scan(&snapshot, ScanRange::all(keyspace))?;

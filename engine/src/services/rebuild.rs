@@ -40,7 +40,7 @@ pub(super) trait Rebuild: Header {
 
 /// Rebuilds all queues and sagas, and describes those that have lost something. Blocks.
 pub(crate) fn rebuild_all(client: &Client) -> Result<Vec<String>> {
-    let (before, mut losses) = (client.view()?, Vec::new());
+    let (before, mut losses) = (client.ignoring_intents().view()?, Vec::new());
     for (headers, name) in find_all(client, &before)? {
         let namespace = Namespace::new(headers, &name)?;
         let rebuild = if headers == QUEUES { rebuild::<QueueHeader> } else { rebuild::<SagaHeader> };

@@ -149,6 +149,7 @@ impl Tx<'_> {
         kind: Kind,
         trees: usize,
     ) -> Result<OpenCollection> {
+        self.check_write_intents(keyspace, key)?;
         if let Some(opened) = self.opened.take_if(|opened| opened.has_key(keyspace, key)) {
             return Ok(opened);
         }

@@ -30,6 +30,7 @@ use super::core::{ShardCore, Stalled, WriteRefusal, space_class_of};
 use super::evicting::check_cache_limits;
 use super::gate::Gate;
 use super::handle::ShardHandle;
+use super::prepared::Phase;
 use super::request::Reply;
 use super::tx::{ShardTimestamps, Tx, TxShard};
 use super::write_set::WriteSet;
@@ -90,7 +91,7 @@ impl CrossShardOp {
     pub fn attempt(self, shards: &[&Arc<ShardHandle>]) -> std::result::Result<(), (CrossShardOp, ShardId)> {
         let mut refused = None;
         let outcome = ShardHandle::with_cores(shards, |cores| {
-            let mut execution = CrossShardExecution { shards, cores, op: self };
+            let mut execution = CrossShardExecution { shards, cores, op: self, phase: None };
             match execution.execute() {
                 Ok(()) => Ok(()),
                 Err(WriteRefusal::Retry(shard)) => Err((execution.op, shard)),
@@ -124,6 +125,7 @@ struct CrossShardExecution<'a, 'c> {
     shards: &'a [&'a Arc<ShardHandle>],
     cores: &'a mut [&'c mut ShardCore],
     op: CrossShardOp,
+    phase: Option<Phase>,
 }
 
 /// The writes for one shard.
@@ -160,12 +162,24 @@ impl CrossShardExecution<'_, '_> {
             several => several.iter().map(|part| self.cores[part.index].view.id).collect(),
         };
         parts.iter_mut().for_each(|part| part.len = encoded_len(&participants, part.writes.bound().logged()));
-        if self.cores[0].checks_cache_limits() {
+        let (is_resolve, intents) = (self.phase == Some(Phase::Resolve), &self.cores[0].view.intents);
+        if intents.any() {
+            if !is_resolve {
+                intents.check_writes(parts.iter().flat_map(|part| part.writes.ops())).map_err(WriteRefusal::Failed)?;
+            } else if !planted(Canary::RefuseResolveForSpace) {
+                // Otherwise a full disk would keep the intents (law 26).
+                parts.iter_mut().for_each(|part| part.space = SpaceClass::Reserve);
+            }
+        }
+        if self.cores[0].checks_cache_limits() && !is_resolve {
             let writes = parts.iter().map(|part| (part.index, part.writes.bound().in_memory()));
             check_cache_limits(self.cores, writes).map_err(WriteRefusal::Failed)?;
         }
         self.check_capacity(&parts)?;
         self.commit(&parts, &participants);
+        if is_resolve {
+            self.cores.iter_mut().for_each(|core| core.resume_after_resolve());
+        }
         self.end_transaction();
         Ok(())
     }
@@ -182,6 +196,7 @@ impl CrossShardExecution<'_, '_> {
         let mut tx = Tx::new(&parts, self.cores[0].tx_context());
         let result = self.op.program.run(&mut tx);
         let writes = if result.is_ok() { tx.take_writes() } else { Vec::new() };
+        self.phase = tx.phase;
         (result, writes, tx.wait_for)
     }
 
@@ -250,7 +265,7 @@ impl CrossShardExecution<'_, '_> {
         writes
             .into_iter()
             .enumerate()
-            .filter(|(at, writes)| !writes.is_empty() || depends_on(*at))
+            .filter(|(at, writes)| !writes.is_empty() || depends_on(*at) || self.phase.is_some())
             .map(|(at, writes)| {
                 let space = space_class_of(writes.bound().logged());
                 ShardWrites { index: at, writes, space, len: 0 }

@@ -122,13 +122,18 @@ impl ShardCore {
         }
         loop {
             let mut bytes = 0;
-            let next = self.ephemerals.keys_of(session).take_while(|(_, key)| {
+            let intents = self.view.intents.current();
+            let is_free = |(keyspace, key): &&EphemeralKey| !intents.holds_write(*keyspace, key);
+            let next = self.ephemerals.keys_of(session).filter(is_free).take_while(|(_, key)| {
                 let fits = bytes < REMOVED_BYTES;
                 bytes += 2 * key.len();
                 fits
             });
             let keys: Vec<EphemeralKey> = next.take(REMOVED_AT_ONCE).cloned().collect();
             if keys.is_empty() {
+                if self.ephemerals.keys_of(session).next().is_some() {
+                    self.locks.ending_after_resolve.insert(session);
+                }
                 return true;
             }
             if self.is_held() {
@@ -234,6 +239,7 @@ impl Tx<'_> {
     /// Returns the session that owns an ephemeral key, taking this operation's own writes into
     /// account.
     pub fn owner(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<SessionId>> {
+        self.check_read_intents(keyspace, key)?;
         let part = self.shard_for(key)?;
         if part.ephemerals.is_empty() && !self.sets_owners() {
             return Ok(None);

@@ -32,7 +32,15 @@ impl ShardCore {
         let ShardCore { meter: Some(meter), view, ring, ephemerals, clock, timestamps, .. } = self else { return None };
         Some(f(
             meter,
-            &ShardData { id: view.id, state: view.latest().0, ring, ephemerals, clock: &**clock, timestamps },
+            &ShardData {
+                id: view.id,
+                state: view.latest().0,
+                ring,
+                ephemerals,
+                intents: &view.intents,
+                clock: &**clock,
+                timestamps,
+            },
         ))
     }
 

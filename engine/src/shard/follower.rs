@@ -12,6 +12,7 @@ use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result, Stage};
 use corering_base::ids::CommitTs;
 use corering_base::pending::{Completer, Pending};
+use corering_format::block::Op;
 use corering_format::placement::is_stored_on;
 use corering_format::proposal::ProposalRef;
 use corering_format::range_tombstone::RangeTombstone;
@@ -25,6 +26,7 @@ use corering_lsm::table_set::TableSet;
 use corering_runtime::off_core;
 
 use super::ShardHandle;
+use super::edits::plain_put;
 use super::follower_tables::{FollowerTables, is_transient};
 use super::follower_view::FollowerParams;
 use super::internal::InternalKeys;
@@ -102,7 +104,7 @@ impl<'a> FollowerShard<'a> {
         };
         let snapshots = Arc::clone(&params.snapshots);
         let handle = Arc::new(shard.read_only_handle(env, params, state));
-        if let Err(error) = range_tombstones {
+        if let Err(error) = range_tombstones.and_then(|_| shard.load_intents(&shard.ring, &handle.view.intents)) {
             tracing::warn!(shard = shard.shard.0, %error, "this replica cannot serve reads");
             handle.with_core(|core| core.stop(Stage::Apply, error.to_string()));
         }
@@ -152,6 +154,7 @@ impl<'a> FollowerShard<'a> {
             let applied = replay.apply_proposal(&proposal, table_manager.max_commit(), is_own);
             applied.map_err(|damage| self.shard.damaged(damage))?;
             self.index_range_deletes()?;
+            self.index_intents()?;
             // A marker is the only commit of its proposal.
             if let Some((id, version)) = self.shard.take_load_marker()? {
                 self.apply_load(id, version).await?;
@@ -170,6 +173,15 @@ impl<'a> FollowerShard<'a> {
             self.start_flush().await;
         }
         Ok(flushed_through(self.shard.replay.memtables()))
+    }
+
+    fn index_intents(&mut self) -> Result<()> {
+        let mut writes = std::mem::take(&mut self.shard.replay.prepared);
+        writes.sort_by_key(|(commit, ..)| *commit);
+        for (commit, name, value) in writes.into_iter().filter(|_| !planted(Canary::FollowerIgnoresIntents)) {
+            self.tables.handle.view.intents.apply(&name, value.as_deref().map_or(Op::Delete, plain_put), commit)?;
+        }
+        Ok(())
     }
 
     fn index_range_deletes(&mut self) -> Result<()> {

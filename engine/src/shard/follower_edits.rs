@@ -82,7 +82,7 @@ impl OfflineShard {
             Lookup::Found(_) | Lookup::Deleted { .. } | Lookup::Missing => None,
         };
         let Some(stub) = stub.filter(|stub| stub.generation == generation) else { return Ok(()) };
-        let look = Look { shard: self.shard, state: &state, at: CommitTs::MAX, clock: &*self.clock };
+        let look = Look::new(self.shard, &state, CommitTs::MAX, &*self.clock);
         let pages = PagesOf::with_generation(&look, keyspace, key, generation);
         let top = read_top(&pages, stub)?;
         let (mut working, mut edit_key) = (WorkingCopy::from_top(&top), last_key.clone());

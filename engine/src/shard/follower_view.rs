@@ -27,6 +27,7 @@ use super::locking::LockManager;
 use super::recover::{OfflineShard, ShardEnv};
 use super::request::Reply;
 use super::{ShardHandle, ShardView};
+use crate::prepared::Intents;
 
 /// What the shards of a follower share with its readers.
 #[derive(Clone)]
@@ -37,6 +38,7 @@ pub struct FollowerParams {
     /// The clock by which readers evaluate expiry.
     pub clock: Arc<dyn Clock>,
     pub requests: Arc<ReaderRequests>,
+    pub(crate) intents: Arc<Intents>,
 }
 
 /// A reader's request that needs the task which applies proposals.
@@ -83,11 +85,11 @@ impl ReaderRequests {
 impl OfflineShard {
     /// Creates a handle for the readers of `state`. Its watermark starts at zero.
     pub(super) fn read_only_handle(&self, env: &ShardEnv, params: FollowerParams, state: ReadState) -> ShardHandle {
-        let FollowerParams { timestamps, snapshots, clock, requests } = params;
+        let FollowerParams { timestamps, snapshots, clock, requests, intents } = params;
         let (segments, end) = (self.recovered.segments.clone(), self.recovered.end);
         let mut log = Log::new(self.log_dir.clone(), env.epoch, Vec::new(), segments, end, end);
         log.enable_replication();
-        let view = Arc::new(ShardView::new(self.shard, Arc::new(state.clone()), CommitTs::ZERO));
+        let view = Arc::new(ShardView::new(self.shard, Arc::new(state.clone()), CommitTs::ZERO).with_intents(intents));
         let mut core = ShardCore::new(CoreParts {
             view: Arc::clone(&view),
             log,
@@ -134,6 +136,7 @@ pub fn advance_watermark(shards: &[Arc<ShardHandle>], at: CommitTs) {
             core.read_ts = at;
         }
         cores[0].timestamps.raise_to(at);
+        cores[0].view.intents.retire(at);
         if planted(Canary::ShowShardByShard) {
             cores[0].view.set_visible(previous);
         }

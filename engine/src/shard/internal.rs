@@ -28,6 +28,7 @@ use corering_txn::lock::sessions::Sessions;
 use super::edits::PendingEdits;
 use super::locking::LockManager;
 use super::recover::OfflineShard;
+use crate::prepared::record::PREPARED_OUTCOMES;
 use crate::receipts::RECEIPTS;
 
 /// The last change of each internal key in the log.
@@ -81,7 +82,7 @@ impl InternalKeys {
 
     pub fn record(&mut self, op: OpRef<'_>, version: CommitTs) {
         if op.keyspace < Keyspace::FIRST_INTERNAL
-            || matches!(op.keyspace, PAGES | STAGED | SERVICE_DATA | BARRIERS | RECEIPTS)
+            || matches!(op.keyspace, PAGES | STAGED | SERVICE_DATA | BARRIERS | RECEIPTS | PREPARED_OUTCOMES)
         {
             return;
         }

@@ -49,7 +49,9 @@ impl ShardCore {
         let unix_ms = self.clock.wall_ms();
         let lock_id = self.locks.table_mut().find_or_add(name);
         let hold = match self.locks.table().decide(lock_id, spec, now_ms, unix_ms) {
-            Ok(Decision::Grant(hold)) if self.locks.may_grant(now_ms, &hold) => hold,
+            Ok(Decision::Grant(hold)) if self.locks.may_grant(now_ms, &hold) && !self.awaits_resolve(name, &hold) => {
+                hold
+            }
             Ok(_) | Err(_) => {
                 self.locks.table_mut().remove_if_idle(lock_id);
                 return FastPath::Unavailable;

@@ -37,6 +37,7 @@ mod long_values;
 mod memtables;
 pub(crate) mod pace;
 mod preallocation;
+pub(crate) mod prepared;
 pub mod proposals;
 pub(crate) mod range_deletes;
 mod read_priority;

@@ -52,6 +52,10 @@ pub trait LeaderGroup: Send + Sync {
     /// Whether the leader lease is valid: no other replica can have led and acknowledged anything
     /// before this call.
     fn has_lease(&self) -> bool;
+    /// Whether all members honour the intents of prepared transactions.
+    fn honours_intents(&self) -> bool {
+        false
+    }
     /// The entries after `start`, up to and including `end`, are committed and readable.
     fn retained(&self) -> Range<u64>;
     /// Reads some entries after index `after`, and returns them with the last index. Returns `None`

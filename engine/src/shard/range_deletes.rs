@@ -76,6 +76,7 @@ impl Tx<'_> {
         if self.shards.len() != usize::from(self.context.ring.shards()) {
             return Err(Error::invalid("a range delete needs an operation on all shards"));
         }
+        self.check_delete_intents(tombstone)?;
         let (key, value) = (self.context.timestamps.allocate_number().to_be_bytes(), tombstone.encode());
         self.check_capacity([(RANGE_TOMBSTONES, &key[..], value.len() * self.shards.len())])?;
         self.close_collection();

@@ -24,6 +24,7 @@ use corering_txn::outcome::AbortFrom;
 use super::follower_edits::EditBuffer;
 use super::internal::InternalKeys;
 use super::memtables::SEALED_MAX;
+use crate::prepared::record::PREPARED;
 
 /// A long replay logs its progress after this many records.
 const PROGRESS_RECORDS: u64 = 1 << 20;
@@ -43,6 +44,8 @@ pub struct Replay {
     /// Changes of the engine's internal keys.
     pub internal_keys: InternalKeys,
     pub(super) edits: EditBuffer,
+    /// The writes of prepared records that the follower has yet to index: commit, name and value.
+    pub(super) prepared: Vec<(CommitTs, Vec<u8>, Option<Vec<u8>>)>,
     /// The encoded range tombstones of applied proposals, until the follower has indexed them.
     pub(super) range_deletes: BTreeSet<(CommitTs, Vec<u8>)>,
     pub in_doubt: InDoubtTail,
@@ -63,6 +66,7 @@ impl Replay {
             full: Vec::new(),
             internal_keys: InternalKeys::default(),
             edits: EditBuffer::default(),
+            prepared: Vec::new(),
             range_deletes: BTreeSet::new(),
             in_doubt: InDoubtTail::new(shard, settled),
             memtable_bytes,
@@ -123,6 +127,10 @@ impl Replay {
                     }
                     if op.keyspace == RANGE_TOMBSTONES {
                         self.range_deletes.insert((record.commit_ts, op.change.value().to_vec()));
+                    }
+                    if op.keyspace == PREPARED {
+                        let value = (op.change != Op::Delete).then(|| op.change.value().to_vec());
+                        self.prepared.push((record.commit_ts, op.key.to_vec(), value));
                     }
                     self.internal_keys.record(op, record.commit_ts);
                     if op.keyspace != LOAD_COMMITS {

@@ -36,6 +36,7 @@ use super::preallocation::segment_preallocator;
 use super::recover::{OfflineShard, ShardEnv};
 use super::replay::Replay;
 use super::view::ShardView;
+use crate::prepared::Intents;
 use crate::root::Root;
 
 /// What a shard needs to start serving.
@@ -50,6 +51,7 @@ pub struct ServeParams {
     pub visible: CommitTs,
     pub journal: Arc<SharedJournal>,
     pub(crate) dropped_keyspaces: Arc<DroppedKeyspaces>,
+    pub(crate) intents: Arc<Intents>,
 }
 
 /// A task for a shard's thread.
@@ -141,10 +143,12 @@ impl OfflineShard {
             visible,
             journal,
             dropped_keyspaces,
+            intents,
         } = params;
         let clock: Arc<dyn Clock> = root.clock();
         let mut locks = self.locks(&ring, &sessions, root.grace_until_ms())?;
         self.load_dropped_keyspaces(&ring, &dropped_keyspaces)?;
+        self.load_intents(&ring, &intents)?;
         let range_tombstones = self.range_tombstones()?;
         let service_names = self.service_names(&ring)?;
         let ephemerals = self.ephemerals(&ring)?;
@@ -174,7 +178,7 @@ impl OfflineShard {
             range_tombstones,
         });
         let sealed = full.into_iter().map(|memtable| SealedMemtable { memtable, end }).collect();
-        let view = Arc::new(ShardView::new(self.shard, state, visible));
+        let view = Arc::new(ShardView::new(self.shard, state, visible).with_intents(intents));
         view.services.set_names(service_names);
         self.table_manager.serve(
             Some(Arc::clone(&view)),

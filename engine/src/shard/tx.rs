@@ -32,9 +32,11 @@ use corering_txn::timestamps::Timestamps;
 use super::edits::plain_put;
 use super::ephemeral::Ephemerals;
 use super::long_values::AssembledValues;
+use super::prepared::Phase;
 use super::range_deletes::OwnRangeDeletes;
 use super::service_state::ServiceState;
 use super::write_set::WriteSet;
+use crate::prepared::{IntentSet, Intents};
 use crate::receipts::Receipt;
 use crate::write_batch::{Destination, WriteBatch};
 
@@ -72,6 +74,12 @@ pub struct Tx<'a> {
     pub(super) assembled: AssembledValues,
     /// The ranges that it has deleted.
     pub(super) range_deletes: Option<Box<OwnRangeDeletes>>,
+    /// The intents of other transactions. No prepare runs while a shard is locked.
+    pub(crate) intents: IntentSet,
+    /// It commits a transaction, for which an intent is a conflict.
+    pub(crate) is_transaction: bool,
+    /// Set if it writes or deletes a prepared record.
+    pub(super) phase: Option<Phase>,
 }
 
 /// A commit timestamp for each of some shards.
@@ -86,6 +94,7 @@ pub struct TxShard<'a> {
     pub ephemerals: &'a Ephemerals,
     pub recent: &'a RefCell<CollectionCache>,
     pub(super) services: &'a ServiceState,
+    pub(super) intents: &'a Intents,
     /// Its key counts, if they are known.
     pub tally: Option<&'a KeyCounter>,
 }
@@ -211,6 +220,9 @@ impl<'a> Tx<'a> {
             opened: None,
             assembled: AssembledValues::default(),
             range_deletes: None,
+            intents: shards[0].intents.current(),
+            is_transaction: false,
+            phase: None,
         }
     }
 
@@ -237,6 +249,7 @@ impl<'a> Tx<'a> {
         if self.is_range_deleted(keyspace, key) {
             return Ok(None);
         }
+        self.check_read_intents(keyspace, key)?;
         Ok(match self.shards[at].state.get(keyspace, key, self.shards[at].read_ts)? {
             Lookup::Found(value) if !self.now().is_past(value.expiry, value.version) => Some(value),
             Lookup::Found(_) | Lookup::Deleted { .. } | Lookup::Missing => None,
@@ -259,6 +272,7 @@ impl<'a> Tx<'a> {
     /// Values are passed as they are stored: see [`Kind::PIECES`].
     pub fn scan_stored(&self, range: impl Into<Range>, mut f: impl FnMut(&[u8], ValueRef<'_>) -> bool) -> Result<()> {
         let range = range.into();
+        self.check_scan_intents(&range)?;
         let ring = self.context.ring;
         let parts = self.shards.iter().map(|part| {
             let shard = part.shard;
@@ -299,6 +313,7 @@ impl<'a> Tx<'a> {
         if self.shards.len() != usize::from(self.context.ring.shards()) || self.range_deletes.is_some() {
             return Ok(None);
         }
+        self.check_scan_intents(&Range::all(keyspace, Direction::Forward))?;
         let (mut count, now) = (KeyCount::default(), *self.now());
         for part in self.shards {
             let Some(own) = part.tally.and_then(|tally| tally.count(keyspace, &now)) else { return Ok(None) };
@@ -433,6 +448,7 @@ impl<'a> Tx<'a> {
 
     fn write(&mut self, op: OpRef<'_>) -> Result<()> {
         self.check_writable(op.keyspace)?;
+        self.check_write_intents(op.keyspace, op.key)?;
         if self.opened.as_ref().is_some_and(|opened| opened.has_key(op.keyspace, op.key)) {
             self.close_collection();
         }
@@ -546,6 +562,7 @@ impl<'a> Tx<'a> {
 
     /// Whether a key of `range` changed after the timestamp that `since` returns for its shard.
     pub(crate) fn has_changed(&self, range: &Range, since: impl Fn(ShardId) -> CommitTs) -> Result<bool> {
+        self.check_scan_intents(range)?;
         for part in self.shards {
             if part.state.changed_since(range, since(part.shard))? {
                 return Ok(true);

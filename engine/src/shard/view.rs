@@ -20,6 +20,7 @@ use corering_txn::timestamps::InFlight;
 use super::gate::Gate;
 use super::service_state::ServiceState;
 use super::watermark::Watermark;
+use crate::prepared::Intents;
 
 pub struct ShardView {
     pub id: ShardId,
@@ -32,6 +33,8 @@ pub struct ShardView {
     /// Deleted ranges that scans can skip.
     pub deleted_ranges: DeletedRanges,
     pub(crate) services: ServiceState,
+    /// Shared by all shards.
+    pub(crate) intents: Arc<Intents>,
     /// The scheduling weight of the shard's background tasks; see
     /// [`Executor::weigh_background`](crate::runtime::Executor::weigh_background).
     pub background_weight: Arc<AtomicU32>,
@@ -48,8 +51,13 @@ impl ShardView {
             poisoned: OnceLock::new(),
             deleted_ranges: DeletedRanges::default(),
             services: ServiceState::default(),
+            intents: Arc::default(),
             background_weight: Arc::new(AtomicU32::new(BACKGROUND_WEIGHT)),
         }
+    }
+
+    pub(super) fn with_intents(self, intents: Arc<Intents>) -> ShardView {
+        ShardView { intents, ..self }
     }
 
     /// Returns the memtables and SSTables to read, and the newest visible commit. They are loaded

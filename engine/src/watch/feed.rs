@@ -162,7 +162,7 @@ impl Feed {
             && !self.hub.previous.is_empty()
         {
             let (state, _) = view.latest();
-            part.previous = self.hub.previous.read(&part.changes, &Look { shard: view.id, state: &state, at, clock });
+            part.previous = self.hub.previous.read(&part.changes, &Look::new(view.id, &state, at, clock));
         }
     }
 

@@ -22,7 +22,7 @@ const EPOCHS: u64 = 9;
 
 /// One tree ordered by key, and one by position.
 type Trees = (BTreeMap<Vec<u8>, Vec<u8>>, Vec<Vec<u8>>);
-type Model = [Trees; NAMES.len()];
+pub type Model = [Trees; NAMES.len()];
 
 fn error_text(e: impl std::fmt::Display) -> String {
     e.to_string()
@@ -45,7 +45,7 @@ fn read(view: &dyn View, name: &[u8]) -> Result<Trees, Error> {
     Ok(trees)
 }
 
-fn verify(client: &Client, model: &Model) -> Result<(), String> {
+pub fn verify(client: &Client, model: &Model) -> Result<(), String> {
     for (name, expected) in NAMES.iter().zip(model) {
         if client.look(name, |look| read(look, name)).flatten().map_err(error_text)? != *expected {
             return Err(format!("{} differs from its acknowledged state", name.escape_ascii()));
@@ -89,7 +89,7 @@ fn random_edits(edit: &mut Edit<'_>, (keyed, positional): &mut Trees, rng: &mut 
 }
 
 /// One atomic operation, like the commands of a pipeline or script.
-fn random_op(tx: &mut Tx<'_>, model: &mut Model, rng: &mut Rng) -> Result<(), Error> {
+pub fn random_op(tx: &mut Tx<'_>, model: &mut Model, rng: &mut Rng) -> Result<(), Error> {
     let mut n = rng.below(3) as usize;
     for _ in 0..1 + rng.below(8) {
         let name = NAMES[n];

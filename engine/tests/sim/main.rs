@@ -25,6 +25,7 @@ mod logged_load;
 mod lost_segment;
 mod order;
 mod planted;
+mod prepared;
 mod range_deletes;
 mod receipts;
 #[path = "../support/register.rs"]

@@ -31,6 +31,7 @@ mod mirror;
 mod number;
 mod page;
 mod peer;
+mod prepared;
 mod proposal;
 mod range_tombstone;
 mod rdb;
@@ -88,6 +89,7 @@ pub const TARGETS: &[Target] = targets![
     number,
     page,
     peer,
+    prepared,
     proposal,
     range_tombstone,
     rdb,

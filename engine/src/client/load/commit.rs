@@ -15,6 +15,8 @@ use corering_runtime::{Executor, off_core};
 
 use super::progress::LoadPhase;
 use super::tables::TableLoad;
+use crate::ScanRange;
+use crate::prepared::INTENT_CONFLICT;
 use crate::shard::background::ShardTasks;
 use crate::shard::bulk_load::{LoadStatus, Pause, PreparedLoad};
 use crate::shard::jobs::join_all;
@@ -60,6 +62,10 @@ impl TableLoad {
         }
         // No keyspace is dropped while the shards are held.
         self.keyspaces.iter().try_for_each(|keyspace| self.client.check_keyspace(*keyspace))?;
+        let intents = self.client.shards()[0].view.intents.current();
+        if self.keyspaces.iter().any(|keyspace| intents.blocks_writes_in(&ScanRange::all(*keyspace))) {
+            return Err(INTENT_CONFLICT);
+        }
         let (last, is_logged) = (self.client.last_commit(), self.staging.is_some());
         let prepared = join_all(runs.into_iter().zip(log_ends).enumerate().map(|(shard, (run, end))| {
             self.on_shard(shard, async move |tasks, status| tasks.prepare_load(status, run, end, last, is_logged).await)

@@ -26,8 +26,9 @@ use corering_txn::{TxError, TxNumber, TxStatus};
 pub use self::updates::UpdateResults;
 
 use self::updates::DeferredOps;
-use super::commit::{DeferredCommit, PreparedCommit, Validation};
+use super::commit::{DeferredCommit, FirstPhase, PreparedCommit, Validation};
 use super::{Client, Snapshot, WriteOptions};
+use crate::prepared::Prepare;
 use crate::receipts::RequestId;
 use crate::shard::tx::TxWrite;
 
@@ -265,11 +266,43 @@ impl Transaction {
     /// Like [`Transaction::commit`]. A commit that writes includes a receipt for `request`, with the
     /// results of the blind updates.
     pub fn commit_for(&mut self, request: Option<RequestId>) -> Pending<CommitTs> {
+        self.finish(request, None)
+    }
+
+    /// The first phase of a two-phase commit: validates the transaction, stores it durably under
+    /// `name`, and ends it. Its keys are held, also over restarts, until [`Client::commit_prepared`] or
+    /// [`Client::rollback_prepared`].
+    ///
+    /// It fails as a commit does, or with the [refusal](Error::refusal) `WrongState` if the name is in
+    /// use.
+    pub fn prepare(&mut self, name: impl AsRef<[u8]>) -> Pending<()> {
+        self.prepare_for(name.as_ref(), None).then(|_| Ok(()))
+    }
+
+    /// Like [`Transaction::prepare`], with a receipt as [`Transaction::commit_for`] writes it. The result
+    /// is the commit number of the prepared record.
+    pub fn prepare_for(&mut self, name: &[u8], request: Option<RequestId>) -> Pending<CommitTs> {
+        if let Err(error) = self.client.check_two_phase(name) {
+            return Pending::ready(self.rollback().and(Err(error)));
+        }
+        let prepare = Prepare { name: name.to_vec(), coordinator: Vec::new(), guards: self.guards.clone() };
+        let dropped = Arc::clone(&self.client.shared.dropped_keyspaces);
+        self.options.durability = Some(Durability::Sync);
+        self.finish(request, Some(Box::new(FirstPhase { prepare, id: self.id, dropped })))
+    }
+
+    fn finish(&mut self, request: Option<RequestId>, first_phase: Option<Box<FirstPhase>>) -> Pending<CommitTs> {
         if let Err(error) = self.check() {
             return Pending::ready(Err(error));
         }
-        self.ended = Some(COMMITTED);
-        if self.writes.is_empty() && self.deferred.is_empty() && self.locked.is_empty() && self.guards.is_empty() {
+        let prepares = first_phase.is_some();
+        self.ended = Some(if prepares { PREPARED } else { COMMITTED });
+        if !prepares
+            && self.writes.is_empty()
+            && self.deferred.is_empty()
+            && self.locked.is_empty()
+            && self.guards.is_empty()
+        {
             // It read one consistent snapshot, so there is nothing to validate.
             self.client.shared.transactions.ended(self.status.number, Ok(()));
             self.release_key_locks();
@@ -285,7 +318,8 @@ impl Transaction {
             self.client.add_outcome_record(self.id, self.options.remember, &mut writes, deferred.as_deref());
         }
         let prepared = PreparedCommit {
-            request: request.filter(|_| !writes.is_empty() || deferred.is_some()).map(Box::new),
+            request: request.filter(|_| prepares || !writes.is_empty() || deferred.is_some()).map(Box::new),
+            first_phase,
             validation: Validation {
                 isolation: self.options.isolation,
                 view: self.view.take(),
@@ -323,10 +357,10 @@ impl Transaction {
         self.ended.is_none()
     }
 
-    /// Returns whether [`Transaction::commit`] was called. Only that call's result says whether it
-    /// succeeded.
+    /// Returns whether [`Transaction::commit`] or [`Transaction::prepare`] was called. Only that
+    /// call's result says whether it succeeded.
     pub fn was_committed(&self) -> bool {
-        self.ended == Some(COMMITTED)
+        matches!(self.ended, Some(COMMITTED | PREPARED))
     }
 
     // -- internals
@@ -391,6 +425,7 @@ impl Transaction {
 
 /// The end reason of a transaction whose commit was requested.
 const COMMITTED: &str = "it was committed";
+const PREPARED: &str = "it was prepared";
 
 /// The undo data of a savepoint: the previous buffered write of each key, or `None` if there was
 /// none.

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use corering_base::error::Result;
+use corering_base::error::{Error, Result};
 use corering_base::ids::Keyspace;
 use corering_base::pending::{Helper, Pending, pending};
 use corering_base::value::{Entry, Value};
@@ -14,6 +14,7 @@ use super::cursor::TransactionCursor;
 use super::{READ_BYTES_MAX, READS_MAX, Transaction, check_limit};
 use crate::client::write::submit;
 use crate::client::{ScanRange, Snapshot};
+use crate::prepared::is_intent_conflict;
 use crate::shard::Request;
 use crate::shard::tx::{TxWrite, check_sizes};
 
@@ -96,7 +97,10 @@ impl Transaction {
     }
 
     fn get_latest(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
-        let found = self.client.get(keyspace, key)?;
+        let found = match self.client.get(keyspace, key) {
+            Err(error) if is_intent_conflict(&error) => return Err(Error::Tx(TxError::Kept { key: key.into() })),
+            found => found?,
+        };
         self.record_read(keyspace, key, &found)?;
         Ok(found)
     }

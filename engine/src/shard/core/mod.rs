@@ -54,6 +54,7 @@ use super::tx::{Tx, TxContext, TxShard};
 use super::view::ShardView;
 use super::write_set::WriteSet;
 use crate::eviction::meter::Meter;
+use crate::prepared::record::PREPARED_OUTCOMES;
 use crate::receipts::RECEIPTS;
 use crate::watch::feed::Feed;
 use crate::watch::hub::WatchHub;
@@ -305,6 +306,7 @@ impl ShardCore {
             ephemerals,
             recent,
             services: &self.view.services,
+            intents: &self.view.intents,
             tally: tally.as_deref(),
         }
     }
@@ -641,7 +643,10 @@ impl ShardCore {
 pub(super) fn space_class_of<'a>(mut ops: impl Iterator<Item = OpRef<'a>>) -> SpaceClass {
     let frees = ops.all(|op| {
         matches!(op.change, Op::Delete)
-            || matches!(op.keyspace, COMMIT_OUTCOMES | RANGE_TOMBSTONES | CATALOG | CACHE_LIMITS | RECEIPTS)
+            || matches!(
+                op.keyspace,
+                COMMIT_OUTCOMES | RANGE_TOMBSTONES | CATALOG | CACHE_LIMITS | RECEIPTS | PREPARED_OUTCOMES
+            )
             || op.keyspace >= Keyspace::FIRST_INTERNAL && is_queue_bookkeeping(op)
     });
     if frees { SpaceClass::Reserve } else { SpaceClass::Ordinary }

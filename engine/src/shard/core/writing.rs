@@ -14,6 +14,7 @@ use corering_lsm::{NewVersion, insert_all};
 use corering_wal::{AppendError, Appended, SpaceClass};
 
 use super::{IDLE_WRITE_NS, ShardCore, WriteRefusal, space_class_of};
+use crate::prepared::record::PREPARED;
 use crate::receipts::RECEIPTS;
 use crate::shard::commit_queue::LogWait;
 use crate::shard::evicting::check_cache_limits;
@@ -135,6 +136,9 @@ impl ShardCore {
         ops: impl Iterator<Item = OpRef<'a>> + Clone,
     ) -> std::result::Result<LoggedRecord, WriteRefusal> {
         self.dropped_keyspaces.check_writes(ops.clone()).map_err(WriteRefusal::Failed)?;
+        if self.view.intents.any() {
+            self.view.intents.check_writes(ops.clone()).map_err(WriteRefusal::Failed)?;
+        }
         let space = space_class_of(ops.clone());
         self.check_memory(space)?;
         // Prefetch the memory for the insert while the record is appended.
@@ -177,7 +181,7 @@ impl ShardCore {
         }
         if let Some(feed) = self.feed.as_mut().filter(|feed| feed.has_pieces(commit)) {
             let (state, _) = self.view.latest();
-            feed.assemble_pieces(&Look { shard: self.view.id, state: &state, at: commit, clock: &*self.clock });
+            feed.assemble_pieces(&Look::new(self.view.id, &state, commit, &*self.clock));
         }
         self.counters.writes += 1;
         self.counters.write_bytes += len as u64;
@@ -189,6 +193,9 @@ impl ShardCore {
         self.ephemerals.apply(ops.clone());
         self.view.services.record(ops.clone());
         self.apply_range_deletes(commit, ops.clone());
+        for op in ops.clone().filter(|op| op.keyspace == PREPARED) {
+            self.view.intents.apply(op.key, op.change, commit).expect("only a prepare writes to this keyspace");
+        }
         ops.filter(|op| op.keyspace == CATALOG).for_each(|op| self.dropped_keyspaces.record(op.key, op.change.value()));
     }
 

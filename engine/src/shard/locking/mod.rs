@@ -57,6 +57,10 @@ pub struct LockManager {
     awaiting_grace: BTreeSet<Box<[u8]>>,
     /// Sessions whose cleanup is incomplete. It waits for log space or for the next pass.
     ending: VecDeque<SessionId>,
+    /// Locks that guard a prepared transaction and have waiters.
+    awaiting_resolve: BTreeSet<Box<[u8]>>,
+    /// Ended sessions that still own keys, because those are under intents.
+    pub(super) ending_after_resolve: BTreeSet<SessionId>,
     /// End of the grace period after a crash. Until then holds may exist that were never persisted,
     /// so only existing holds are granted again.
     closed_until_ms: u64,
@@ -76,6 +80,8 @@ impl LockManager {
             deferred: BTreeSet::new(),
             awaiting_grace: BTreeSet::new(),
             ending: VecDeque::new(),
+            awaiting_resolve: BTreeSet::new(),
+            ending_after_resolve: BTreeSet::new(),
             closed_until_ms,
             waits: Waits::default(),
             counts: LockCounts::default(),
@@ -296,7 +302,11 @@ impl ShardCore {
         }
         let lock_id = self.locks.table.find_or_add(name);
         self.serve_wait_queue(lock_id);
-        match self.locks.table.decide(lock_id, &spec, now_ms, self.clock.wall_ms()) {
+        let decision = match self.locks.table.decide(lock_id, &spec, now_ms, self.clock.wall_ms()) {
+            Ok(Decision::Grant(hold)) if self.awaits_resolve(name, &hold) => Ok(Decision::Wait),
+            decision => decision,
+        };
+        match decision {
             // Serving earlier waiters may have used up the log space.
             Ok(Decision::Grant(hold))
                 if self.locks.may_grant(now_ms, &hold)

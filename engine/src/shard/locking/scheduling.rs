@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 
+use corering_base::canary::{Canary, planted};
 use corering_base::ids::SessionId;
 use corering_base::options::Durability;
 use corering_txn::lock::LockError;
 use corering_txn::lock::sessions::LockLost;
-use corering_txn::lock::table::{Due, LockId};
+use corering_txn::lock::table::{Due, LockId, NewHold};
 use corering_wal::SpaceClass;
 
 use super::{BATCH_MAX, RECORD_MAX};
@@ -44,6 +45,10 @@ impl ShardCore {
                 self.locks.awaiting_grace.insert(self.locks.table.name(lock_id).into());
                 return;
             }
+            if self.awaits_resolve(self.locks.table.name(lock_id), &hold) {
+                self.locks.awaiting_resolve.insert(self.locks.table.name(lock_id).into());
+                return;
+            }
             let is_live = self.locks.sessions.is_live(hold.session, now_ms);
             let capacity = self.check_capacity(RECORD_MAX, SpaceClass::Ordinary);
             if is_live && matches!(capacity, Err(WriteRefusal::Retry(_))) {
@@ -67,6 +72,23 @@ impl ShardCore {
     pub(super) fn process_lock(&mut self, lock_id: LockId) -> bool {
         self.serve_wait_queue(lock_id);
         self.locks.table.remove_if_idle(lock_id)
+    }
+
+    /// Whether the hold would be a new grant of a lock that guards a prepared transaction (law 25).
+    #[inline(always)]
+    pub(in crate::shard) fn awaits_resolve(&self, name: &[u8], hold: &NewHold) -> bool {
+        self.view.intents.any()
+            && hold.token.is_none()
+            && self.view.intents.current().holds_lock(name)
+            && !planted(Canary::GrantGuardedLock)
+    }
+
+    /// Has the lock timer retry the grants and cleanups that intents have held back.
+    pub(in crate::shard) fn resume_after_resolve(&mut self) {
+        let locks = &mut self.locks;
+        self.outbox.kick_locks |= !locks.awaiting_resolve.is_empty() || !locks.ending_after_resolve.is_empty();
+        locks.deferred.append(&mut locks.awaiting_resolve);
+        locks.ending.extend(std::mem::take(&mut locks.ending_after_resolve));
     }
 
     fn defer_lock(&mut self, lock_id: LockId) {

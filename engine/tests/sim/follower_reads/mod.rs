@@ -2,7 +2,7 @@
 //! nodes crash, pause, stall and lose their links. Each read must see whole commits, and the history
 //! must satisfy each level.
 
-mod cluster;
+pub mod cluster;
 mod counter;
 mod scenarios;
 

@@ -28,7 +28,7 @@ fn for_each_cluster(scenario: fn(&Cluster)) {
 }
 
 impl Cluster {
-    fn at_leader<T: 'static>(&self, task: impl AsyncFnOnce(Client) -> Result<T, Error> + 'static) -> T {
+    pub fn at_leader<T: 'static>(&self, task: impl AsyncFnOnce(Client) -> Result<T, Error> + 'static) -> T {
         let leader = self.await_leader();
         let client = leader.client.borrow().clone().unwrap();
         self.run_on(&leader, async move { task(client).await.unwrap() })
@@ -42,7 +42,7 @@ impl Cluster {
         last
     }
 
-    fn admit(&self, id: NodeId, level: ReadLevel) -> Result<Arc<FollowerReader>, Error> {
+    pub fn admit(&self, id: NodeId, level: ReadLevel) -> Result<Arc<FollowerReader>, Error> {
         let node = self.node(id);
         let (reader, reads) = (self.await_some("a reader", || node.reads.reader()), Arc::clone(&node.reads));
         self.run_on(
