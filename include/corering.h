@@ -5065,6 +5065,69 @@ corering_status corering_queue_get_for_update(struct corering_queue *queue,
                                               uint64_t user_data);
 
 /**
+ * The first phase of a two-phase commit: validates the transaction, stores it durably under a name
+ * of 1 to 255 bytes, and ends it. Its keys are held, also over restarts, until
+ * `corering_prepared_commit` or `corering_prepared_rollback`. Other calls that use them fail with
+ * BUSY, or with CONFLICT in a transaction or snapshot.
+ *
+ * Owns: the caller keeps the handle and the name, and releases `results` with `corering_value_free`.
+ * Writes: `results`, if not null, as `corering_tx_commit_results` does.
+ * Threads: one at a time per transaction; blocks until the prepare is durable.
+ * Status: those of `corering_tx_commit_results`; WRONG_STATE if the name is prepared, or was resolved
+ *   in the last ten minutes; UNSUPPORTED during the upgrade of a cluster. After INVALID_ARGUMENT for
+ *   the name, the transaction stays open.
+ * Safety: `name` has `name_len` bytes; `results` is null or writable.
+ */
+corering_status corering_tx_prepare(struct corering_tx *tx,
+                                    const void *name,
+                                    size_t name_len,
+                                    struct corering_value *results);
+
+/**
+ * Lists the prepared transactions, oldest first. Each entry of the list is a `uint64_t` with the time
+ * of the prepare in Unix milliseconds, one byte with the length of the name, and the name. Entries
+ * are not aligned.
+ *
+ * Owns: the caller owns `list` and releases it with `corering_value_free`.
+ * Writes: `list`, which is empty if there are none.
+ * Threads: any; may wait for writes in progress.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; TOO_MANY_HANDLES; BUSY; POISONED.
+ * Safety: `list` is writable.
+ */
+corering_status corering_prepared_list(struct corering_db *db,
+                                       struct corering_value *list);
+
+/**
+ * Commits a prepared transaction. For ten minutes, a repeated call has the same result.
+ *
+ * Owns: the caller keeps the name.
+ * Writes: the commit version to `version`, if not null.
+ * Threads: any; blocks until the commit is durable and visible on all shards.
+ * Status: OK; UNKNOWN_ID; WRONG_STATE if it was rolled back; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED;
+ *   FORKED; BUSY; NO_SPACE; POISONED: repeat the call after the next open; CORRUPT; IO.
+ * Safety: `name` has `name_len` bytes; `version` is null or writable.
+ */
+corering_status corering_prepared_commit(struct corering_db *db,
+                                         const void *name,
+                                         size_t name_len,
+                                         uint64_t *version);
+
+/**
+ * Rolls a prepared transaction back. For ten minutes, a repeated call has the same result, and a
+ * prepare of the name fails even if the name was unknown.
+ *
+ * Owns: the caller keeps the name.
+ * Writes: nothing.
+ * Threads: any; blocks until the rollback is durable.
+ * Status: OK; NOT_FOUND; WRONG_STATE if it was committed; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED;
+ *   FORKED; BUSY; NO_SPACE; POISONED: repeat the call after the next open; CORRUPT; IO.
+ * Safety: `name` has `name_len` bytes.
+ */
+corering_status corering_prepared_rollback(struct corering_db *db,
+                                           const void *name,
+                                           size_t name_len);
+
+/**
  * Appends bytes to the value of a key. A missing key is created with the expiry and session of
  * `options`, which may be null; an existing key keeps its own. The first append to a value of
  * 15 KiB or more rewrites it in pieces. Later ones log only the pieces that change, unless the

@@ -27,6 +27,7 @@ has_sanitizers() {
 has_rocksdb() { [ -e /usr/include/rocksdb/c.h ]; }
 has_lmdb() { [ -e /usr/include/lmdb.h ]; }
 has_hiredis() { [ -e /usr/include/hiredis/hiredis.h ]; }
+has_postgres() { compgen -G "${CORERING_TEST_POSTGRES:-/usr/lib/postgresql/*/bin}/initdb" > /dev/null; }
 has_exporter() { has_program prometheus-redis-exporter; }
 
 # mkfs is in sbin, which is not on an ordinary user's PATH.
@@ -54,6 +55,7 @@ has_program curl         |curl           |the manual's metrics example
 has_program redis-server |redis-server   |the comparison of replies with Redis
 has_hiredis              |libhiredis-dev |a C Redis client
 has_exporter             |prometheus-redis-exporter |the Redis exporter test
+has_postgres             |postgresql     |the example of two-phase commit
 has_mkfs ext4            |e2fsprogs      |the tests on full and failing disks, where mounting is permitted
 has_mkfs xfs             |xfsprogs       |the disk tests on copy-on-write file systems
 has_mkfs btrfs           |btrfs-progs    |the disk tests on copy-on-write file systems
@@ -100,7 +102,7 @@ install_packages() {
                 "${packages[@]}" > /dev/null
     } || status=$?
     local service
-    for service in redis-server prometheus-redis-exporter; do
+    for service in redis-server prometheus-redis-exporter postgresql; do
         [[ " ${packages[*]} " == *" $service "* ]] || continue
         # Only the binary is needed. Stop the service if an existing policy let it start, and keep it from starting at boot.
         if [ -d /run/systemd/system ]; then

@@ -34,13 +34,14 @@ export CARGO_TARGET_DIR
 "$work/tools/bin/pip" --disable-pip-version-check --quiet wheel --wheel-dir "$work/dist" "$binding"
 "$work/tools/bin/pip" --disable-pip-version-check --quiet wheel --wheel-dir "$work/test-dist" \
     'pytest>=8,<9' 'mypy>=1.11,<2' 'redis>=6.1,<7' 'celery>=5.5,<6' 'rq>=2.6,<4' 'huey>=2.5,<4' 'django>=4.2,<7' \
-    'django-cacheops>=7,<9' 'hiredis>=3.2,<4' 'rocksdict>=0.3.25,<0.4' 'lmdb>=1.5,<4' 'flask>=3,<4' 'gunicorn>=23'
+    'django-cacheops>=7,<9' 'hiredis>=3.2,<4' 'rocksdict>=0.3.25,<0.4' 'lmdb>=1.5,<4' 'flask>=3,<4' 'gunicorn>=23' \
+    'psycopg[binary]>=3.2,<4'
 
 "$python" -m venv "$work/clean"
 install="$work/clean/bin/pip --disable-pip-version-check --quiet install --no-index --no-compile"
 $install --find-links "$work/dist" corering
 "$work/clean/bin/python" -c 'import corering; print("corering", corering.__version__, "is installed from its wheel alone")'
-$install --find-links "$work/test-dist" --find-links "$work/dist" pytest mypy redis celery rq huey django django-cacheops rocksdict lmdb flask gunicorn
+$install --find-links "$work/test-dist" --find-links "$work/dist" pytest mypy redis celery rq huey django django-cacheops rocksdict lmdb flask gunicorn 'psycopg[binary]'
 
 # The caller may have built the daemon already.
 if [ -z "${CORERING_TEST_SERVER:-}" ]; then
@@ -57,7 +58,7 @@ cp -r "$binding/tests" "$binding/examples" "$binding/README.md" "$binding/pyproj
 [ ! -f "$root/README.md" ] || cp "$root/README.md" "$work/run/"
 cd "$work/run/bindings/python"
 "$work/clean/bin/python" -m pytest -q "$@"
-"$work/clean/bin/python" -m mypy --strict -p corering -p tests -m examples.copy_database
+"$work/clean/bin/python" -m mypy --strict -p corering -p tests -m examples.copy_database -m examples.two_phase_commit
 
 # Test unmodified Redis clients and task queues against the daemon.
 cd "$root/daemon/tests/redis_py"

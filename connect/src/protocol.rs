@@ -180,6 +180,7 @@ message! {
         9 => WaitTurn,
         10 => Commit,
         11 => Rollback,
+        12 => Prepare { name: &'a [u8] },
     }
 }
 
@@ -255,6 +256,9 @@ message! {
         31 => Tx { object: u64, op: TxOp<'a> },
         32 => Fate { id: TransactionId },
         33 => Pause { number: Option<TxNumber>, attempt: u32 },
+        34 => Prepared,
+        35 => CommitPrepared { name: &'a [u8] },
+        36 => RollbackPrepared { name: &'a [u8] },
 
         40 => Lock { name: &'a [u8], op: LockOp },
         41 => Locks { from: LockCursor, at_most: usize, shown_max: usize },
@@ -291,7 +295,7 @@ impl Request<'_> {
             Op { op, .. } if op.is_read() => Effect::Read,
             Op { .. }
             | Batch { .. }
-            | Tx { op: TxOp::Commit, .. }
+            | Tx { op: TxOp::Commit | TxOp::Prepare { .. }, .. }
             | Lock { op: LockOp::Acquire { .. } | LockOp::Release { .. } | LockOp::Downgrade { .. }, .. } => {
                 Effect::Receipted
             }
@@ -299,6 +303,7 @@ impl Request<'_> {
             Session { op: SessionOp::End { .. } | SessionOp::Kill { .. } } | Keyspace { op: KeyspaceOp::Open, .. } => {
                 Effect::Idempotent
             }
+            CommitPrepared { .. } | RollbackPrepared { .. } => Effect::Idempotent,
             LoadCommit { .. } | Keyspace { op: KeyspaceOp::Create | KeyspaceOp::Drop, .. } => Effect::AtMostOnce,
             // A session whose key nobody received expires.
             Ping
@@ -319,6 +324,7 @@ impl Request<'_> {
             | Begin { .. }
             | Tx { .. }
             | Fate { .. }
+            | Prepared
             | Pause { .. }
             | Lock { .. }
             | Locks { .. }

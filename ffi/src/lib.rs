@@ -46,6 +46,7 @@ mod op;
 mod options;
 mod pinned;
 mod polls;
+mod prepared;
 mod process;
 mod queue;
 mod range;
@@ -101,6 +102,7 @@ pub use op::{
 };
 pub use options::*;
 pub use pinned::*;
+pub use prepared::*;
 pub use queue::*;
 pub use range_delete::*;
 pub use reply::*;

@@ -204,7 +204,7 @@ impl Txn {
         Ok(Txn { db: Arc::clone(db), id, number, is_managed, inner, is_repeated })
     }
 
-    fn check_commit(&self) -> Result<(), Failure> {
+    pub(crate) fn check_commit(&self) -> Result<(), Failure> {
         if self.is_managed {
             return Err(Failure::argument(
                 "corering_transact commits this transaction itself: return 0 from the function instead",

@@ -396,6 +396,38 @@ public:
         }
         return code == CORERING_NOT_FOUND ? std::optional<std::uint64_t>() : std::optional<std::uint64_t>(version);
     }
+    /// The prepared transactions, oldest first.
+    result<std::vector<prepared_transaction>> try_prepared() const {
+        corering_value raw;
+        const status code = corering_prepared_list(raw_.get(), &raw);
+        if (code < 0) {
+            return failure::last(code);
+        }
+        const value list(raw);
+        std::vector<prepared_transaction> all;
+        for (bytes rest = list.view(); !rest.empty(); rest.remove_prefix(9 + all.back().name.size())) {
+            all.push_back({std::string(rest.substr(9, static_cast<unsigned char>(rest[8]))), 0});
+            rest.copy(reinterpret_cast<char *>(&all.back().prepared_unix_ms), 8);
+        }
+        return all;
+    }
+    /// Commits a prepared transaction, and returns the commit version. It can be repeated.
+    result<std::uint64_t> try_commit_prepared(bytes name) {
+        std::uint64_t version = 0;
+        const status code = corering_prepared_commit(raw_.get(), name.data(), name.size(), &version);
+        if (code < 0) {
+            return failure::last(code);
+        }
+        return version;
+    }
+    /// Rolls a prepared transaction back; false if the name is unknown. It can be repeated.
+    result<bool> try_rollback_prepared(bytes name) {
+        const status code = corering_prepared_rollback(raw_.get(), name.data(), name.size());
+        if (code < 0) {
+            return failure::last(code);
+        }
+        return code != CORERING_NOT_FOUND;
+    }
     /// Backs off before retrying a transaction of age `again` (0: any) that has already failed
     /// `attempt` times. Does not sleep if the retry will wait for its turn.
     result<done> try_pause(std::uint64_t again, std::uint32_t attempt) const {
@@ -604,6 +636,9 @@ public:
         bulk_load new_load(const load_options &options = {}) { return try_new_load(options).value(); }
         completion_queue new_queue(std::uint32_t capacity = 1024) { return try_new_queue(capacity).value(); }
         transaction begin(const transaction_options &options = {}) { return try_begin(options).value(); }
+        std::vector<prepared_transaction> prepared() const { return try_prepared().value(); }
+        std::uint64_t commit_prepared(bytes name) { return try_commit_prepared(name).value(); }
+        bool rollback_prepared(bytes name) { return try_rollback_prepared(name).value(); }
         std::optional<std::uint64_t> fate(const transaction_id &id) const { return try_fate(id).value(); }
         void pause(std::uint64_t again, std::uint32_t attempt) const { (void)try_pause(again, attempt).value(); }
         /// Runs `f(transaction &)`, commits, and returns the result of `f`. Retries after a

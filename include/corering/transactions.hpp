@@ -10,6 +10,12 @@
 
 namespace corering {
 
+/// A transaction that waits for its coordinator's decision; see `db::prepared`.
+struct prepared_transaction {
+    std::string name;
+    std::uint64_t prepared_unix_ms = 0;
+};
+
 /// Options for beginning a transaction.
 struct transaction_options {
     std::uint32_t isolation = CORERING_ISOLATION_STRICT;
@@ -189,6 +195,13 @@ public:
         }
         return version;
     }
+    /// The first phase of a two-phase commit: stores the transaction durably under `name`, and ends
+    /// it. Its keys are held until `db::commit_prepared` or `db::rollback_prepared`.
+    result<done> try_prepare(bytes name) {
+        const status code = corering_tx_prepare(raw_.get(), name.data(), name.size(), nullptr);
+        committed_ = committed_ || code >= 0 || corering_status_may_have_committed(code);
+        return detail::check(code);
+    }
     /// Like `try_commit`, and returns the results of the blind updates. Updates that were rolled
     /// back to a savepoint have none, and later ones reuse their indexes.
     result<committed> try_commit_results() {
@@ -246,6 +259,7 @@ public:
         corering_tx_usage usage() const { return try_usage().value(); }
         std::uint64_t commit() { return try_commit().value(); }
         committed commit_results() { return try_commit_results().value(); }
+        void prepare(bytes name) { (void)try_prepare(name).value(); }
         void rollback() { (void)try_rollback().value(); })
 
 private:

@@ -196,6 +196,30 @@ CALL(tx_release) { uint64_t at = 1; (void)corering_tx_savepoint(AT(0), &at); ret
 CALL(tx_guard) { return corering_tx_guard(AT(0), AT(1), LEN(0)); }
 CALL(tx_commit) { (void)corering_tx_put(AT(0), TEXT("committed"), TEXT("v"), NULL); return corering_tx_commit(AT(0), AT(1)); }
 CALL(tx_rollback) { return corering_tx_rollback(AT(0)); }
+/* A name can be prepared only once, so a new one replaces each valid name. */
+static inline uint64_t new_name(void) { static uint64_t last; return __atomic_add_fetch(&last, 1, __ATOMIC_RELAXED); }
+static inline uint64_t prepared_name(corering_db *db)
+{
+    const uint64_t name = new_name();
+    corering_tx *tx;
+    if (corering_tx_begin(db, NULL, &tx) == CORERING_OK) {
+        (void)corering_tx_prepare(tx, &name, sizeof name, NULL);
+        (void)corering_tx_free(tx);
+    }
+    return name;
+}
+#define AS_NAME(name) AT(1) != NULL ? &(name) : NULL, LEN(0) == 1 ? sizeof(name) : LEN(0)
+CALL(tx_prepare) {
+    const uint64_t name = new_name();
+    corering_write_options apart; /* Its key stays held, and other calls scan keyspace 0. */
+    (void)corering_write_options_init(&apart, sizeof apart);
+    apart.keyspace = 11;
+    (void)corering_tx_incr(AT(0), &name, sizeof name, 1, &apart, NULL);
+    return corering_tx_prepare(AT(0), AS_NAME(name), AT(2));
+}
+CALL(prepared_list) { uint64_t name = prepared_name(AT(0)); int32_t status = corering_prepared_list(AT(0), AT(1)); if (status >= 0) { (void)corering_prepared_rollback(AT(0), &name, sizeof name); } return status; }
+CALL(prepared_commit) { uint64_t name = prepared_name(AT(0)); return corering_prepared_commit(AT(0), AS_NAME(name), AT(2)); }
+CALL(prepared_rollback) { uint64_t name = prepared_name(AT(0)); return corering_prepared_rollback(AT(0), AS_NAME(name)); }
 CALL(tx_fate) { return corering_tx_fate(AT(0), AT(1), AT(2)); }
 /* A function pointer cannot be stored in an object pointer. */
 static inline int32_t put_callback(corering_tx *tx, void *context) { (void)context; return corering_tx_put(tx, TEXT("transacted"), TEXT("v"), NULL); }
@@ -406,6 +430,10 @@ static const struct function functions[] = {
     F(batch_delete_range, OK, OK, POINTERS(HANDLE(batch, BATCH), IN(range, SCAN_OPTIONS, INVALID)), NONE),
     F(tx_delete_range, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(range, SCAN_OPTIONS, INVALID)), NONE),
     F(keyspace_open, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(name, KEY, INVALID), OUT(keyspace, PLAIN, uint32_t, INVALID)), LENGTHS({"name_len", 1, INVALID})),
+    F(tx_prepare, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(name, KEY, INVALID), OUT(results, NEW_VALUE, corering_value, OK)), LENGTHS({"name_len", 1, INVALID})),
+    F(prepared_list, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(list, NEW_VALUE, corering_value, INVALID)), NONE),
+    F(prepared_commit, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(name, KEY, INVALID), OUT(version, PLAIN, uint64_t, OK)), LENGTHS({"name_len", 1, INVALID})),
+    F(prepared_rollback, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(name, KEY, INVALID)), LENGTHS({"name_len", 1, INVALID})),
     F(keyspace_list, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(names, NEW_VALUE, corering_value, INVALID)), NONE),
     F(keyspace_drop, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(name, KEY, INVALID)), LENGTHS({"name_len", 1, INVALID})),
     F(append, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, LOCK_NAME, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(new_len, PLAIN, size_t, OK)), LENGTHS({"key_len", LOCK_NAME_LEN, OK}, {"value_len", 1, OK})),

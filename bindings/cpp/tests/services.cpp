@@ -129,6 +129,20 @@ void a_load_that_throws_releases_its_lease(db &database) {
     CHECK(pages.stats().limit_bytes == 0);
 }
 
+void a_prepared_transaction_holds_its_keys_until_it_is_resolved(db &database) {
+    for (const char *name : {"first", "second"}) {
+        auto tx = database.begin();
+        tx.put(name, "v");
+        tx.prepare(name);
+    }
+    const auto all = database.prepared();
+    CHECK(all.size() == 2 && all[0].name == "first" && all[1].name == "second" && all[1].prepared_unix_ms >> 40 == 1);
+    CHECK(code(database.try_get("first")) == CORERING_ERROR_BUSY);
+    CHECK(database.commit_prepared("first") > 0 && database.rollback_prepared("second") && !database.rollback_prepared("third"));
+    CHECK(code(database.try_commit_prepared("second")) == CORERING_ERROR_WRONG_STATE);
+    CHECK(database.get("first") && !database.get("second") && database.prepared().empty());
+}
+
 } // namespace
 
 int main(int argc, char **argv) {
@@ -138,4 +152,5 @@ int main(int argc, char **argv) {
     an_unknown_compensation_parks_the_run(database);
     a_load_that_throws_releases_its_lease(database);
     a_tcc_confirms_or_cancels(database);
+    a_prepared_transaction_holds_its_keys_until_it_is_resolved(database);
 }

@@ -8,6 +8,7 @@ mod link;
 mod load;
 mod locks;
 mod options;
+mod prepared;
 mod reads;
 mod transaction;
 mod watch;

@@ -85,6 +85,7 @@ impl Transaction {
         let is_open = match op {
             TxOp::Commit => self.ended.set("it was committed").or_else(|_| self.check_open()),
             TxOp::Rollback => self.ended.set("it was rolled back").or_else(|_| self.check_open()),
+            TxOp::Prepare { .. } => self.ended.set("it was prepared").or_else(|_| self.check_open()),
             TxOp::Usage => Ok(()),
             _ => self.check_open(),
         };
@@ -165,6 +166,11 @@ impl Transaction {
 
     pub fn commit(&self) -> Call<Committed> {
         self.call(TxOp::Commit)
+    }
+
+    /// The first phase of a two-phase commit. The result has the version of the prepared record.
+    pub fn prepare(&self, name: impl AsRef<[u8]>) -> Call<Committed> {
+        self.call(TxOp::Prepare { name: name.as_ref() })
     }
 
     pub fn rollback(&self) -> Result<()> {

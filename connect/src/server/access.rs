@@ -232,6 +232,9 @@ impl Session {
             Request::Sync => self.may("waitaof"),
             Request::Snapshot | Request::Begin { .. } => self.may("tx.begin"),
             Request::Fate { .. } => self.may("tx.fate"),
+            Request::Prepared => self.may("tx.prepared"),
+            Request::CommitPrepared { .. } => self.may_use_prefix("tx.commitprepared", Writes, &[]),
+            Request::RollbackPrepared { .. } => self.may_use_prefix("tx.rollbackprepared", Writes, &[]),
             Request::Tx { op, .. } => match op {
                 TxOp::Write { write } => self.admit_write(write),
                 TxOp::GetForUpdate { keyspace, key } => self.admit_key("tx.getforupdate", Both, *keyspace, key),
@@ -241,6 +244,7 @@ impl Session {
                 TxOp::Guard { guard } => self.may_use("tx.guard", Reads, &guard.name),
                 TxOp::Barrier { id, .. } => self.may_use("saga.barrier", Both, id),
                 TxOp::Commit => self.may("tx.commit"),
+                TxOp::Prepare { .. } => self.may_use_prefix("tx.prepare", Writes, &[]),
                 TxOp::Savepoint
                 | TxOp::RollbackTo { .. }
                 | TxOp::Release { .. }

@@ -67,6 +67,9 @@ impl Session {
             Request::Begin { options } => self.begin(header, options),
             Request::Tx { object, op } => self.run_in_transaction(header, object, op).await,
             Request::Fate { id } => encoded(client.fate(id).await?),
+            Request::Prepared => encoded(client.prepared().await?),
+            Request::CommitPrepared { name } => encoded(client.commit_prepared(name).await?),
+            Request::RollbackPrepared { name } => encoded(client.rollback_prepared(name).await?),
             Request::Pause { number, attempt } => encoded(client.pause(number, attempt).as_nanos() as u64),
 
             Request::Lock { name, op } => self.run_lock(header, name, op).await,

@@ -78,9 +78,12 @@ impl Session {
                 let granted = Pending::all(tx().turn()?);
                 encoded(self.await_keys(header, &cell, granted).await?)
             }
-            TxOp::Commit => {
+            TxOp::Commit | TxOp::Prepare { .. } => {
                 let results = tx().update_results();
-                let committed = tx().commit_for(Some(header.receipt()));
+                let committed = match op {
+                    TxOp::Prepare { name } => tx().prepare_for(name, Some(header.receipt())),
+                    _ => tx().commit_for(Some(header.receipt())),
+                };
                 encoded(Committed { version: committed.await?, results: results.get().to_vec() })
             }
         }

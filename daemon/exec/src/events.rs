@@ -210,6 +210,10 @@ impl KeyspaceServices {
                 Ok(None) => self.publish_event(keyspace, &key, Event::Expired),
                 // The expiry was changed without a notification.
                 Ok(Some(expiry)) => self.expiries.set(keyspace, &key, expiry),
+                // A prepared transaction holds the key.
+                Err(corering_engine::Error::Busy { .. }) => {
+                    self.expiries.set(keyspace, &key, Expiry::at_ms(client.clock().wall_ms() + 100))
+                }
                 Err(error) => self.report_error(&error),
             }
         }

@@ -10,6 +10,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use corering_engine::prepared::IntentSet;
 use corering_engine::{Client, CommitTs, Error, Expiry, Keyspace, ScanRange, Snapshot, WriteBatch, WriteOptions};
 use futures_lite::future;
 
@@ -69,7 +70,7 @@ pub fn flush_op(keyspace: Option<Keyspace>) -> Operation {
 /// Completes the flushes that an earlier server run left unfinished.
 pub fn finish_interrupted(client: &Client) -> Result<(), Error> {
     future::block_on(async {
-        let snapshot = client.snapshot_async().await?;
+        let snapshot = client.ignoring_intents().snapshot_async().await?;
         let mut intents = client.scan_once(&snapshot, ScanRange::prefix(METADATA, INTENT_PREFIX)).await?;
         let mut found = Vec::new();
         while let Some((key, _)) = intents.next_ref()? {
@@ -83,7 +84,8 @@ pub fn finish_interrupted(client: &Client) -> Result<(), Error> {
                 "emptying databases: resuming a FLUSHDB or FLUSHALL that a shutdown or crash interrupted"
             );
             let sweep = Sweep { client, databases, options: WriteOptions::default(), yield_now: || future::ready(()) };
-            sweep.delete_all(&snapshot, upto).await?;
+            // Nobody can resolve a prepared transaction before the server has started, so its keys stay.
+            sweep.delete_all(&snapshot, upto, &client.intents()).await?;
             client.delete(METADATA, &intent, sweep.options).await?;
         }
         Ok(())
@@ -122,7 +124,7 @@ impl<R: Fn() -> F, F: Future<Output = ()>> Sweep<'_, R> {
         }
         let intent = encode_intent(&self.databases, snapshot.version());
         self.client.put(METADATA, &intent, b"", self.options).await?;
-        let deleted = self.delete_all(&snapshot, snapshot.version()).await;
+        let deleted = self.delete_all(&snapshot, snapshot.version(), &IntentSet::default()).await;
         // Delete the intent record after an error too, so that the remaining keys do not vanish
         // unexpectedly later.
         let cleared = self.client.delete(METADATA, &intent, self.options).await;
@@ -146,7 +148,7 @@ impl<R: Fn() -> F, F: Future<Output = ()>> Sweep<'_, R> {
     }
 
     /// Deletes the keys written up to commit `upto`, with several batches in flight.
-    async fn delete_all(&self, snapshot: &Snapshot, upto: CommitTs) -> Result<(), Error> {
+    async fn delete_all(&self, snapshot: &Snapshot, upto: CommitTs, spared: &IntentSet) -> Result<(), Error> {
         let shards = usize::from(self.client.shard_count());
         let mut batches: Vec<(WriteBatch, usize)> = (0..shards).map(|_| (WriteBatch::new(), 0)).collect();
         let (mut sent, mut seen) = (VecDeque::new(), 0_usize);
@@ -158,7 +160,7 @@ impl<R: Fn() -> F, F: Future<Output = ()>> Sweep<'_, R> {
                     (self.yield_now)().await;
                 }
                 let Some((batch, bytes)) = batches.get_mut(self.client.shard_of(key).index()) else { continue };
-                if value.version > upto {
+                if value.version > upto || spared.blocks_write(keyspace, key) {
                     continue;
                 }
                 batch.delete(keyspace, key);

@@ -18,7 +18,7 @@ use super::functions;
 use super::lock::{guard, locks, sessions};
 use super::script;
 use super::services::{deferred, queues, refills, sagas};
-use super::tx::{interactive as tx, multi as transaction, watches};
+use super::tx::{interactive as tx, multi as transaction, prepared, watches};
 use crate::command::migrate;
 use crate::command::spec::Command;
 
@@ -81,6 +81,7 @@ fn families() -> Vec<&'static [Command]> {
         guard::COMMANDS,
         transaction::COMMANDS,
         tx::COMMANDS,
+        prepared::COMMANDS,
         deferred::COMMANDS,
         queues::COMMANDS,
         sagas::COMMANDS,

@@ -13,6 +13,7 @@ pub mod families;
 mod foreign;
 pub mod functions;
 pub mod help;
+pub mod intents;
 mod key_audit;
 pub mod lock;
 pub mod migrate;

@@ -195,14 +195,24 @@ impl InteractiveTx {
         Ok(())
     }
 
-    /// Commits the transaction, and then publishes its notifications.
-    pub fn commit(&mut self) -> Result<Pending<CommitTs>, CommandError> {
+    fn start_commit(&mut self) -> Result<(), CommandError> {
         self.check_open()?;
         if let Some(registration) = &self.registration
             && !registration.shared.transactions.start_commit(registration.id)
         {
             return Err(ABORTED_BY_QUERY);
         }
+        Ok(())
+    }
+
+    pub async fn prepare(&mut self, name: &[u8]) -> Result<(), CommandError> {
+        self.start_commit()?;
+        Ok(self.transaction.prepare(name).await?)
+    }
+
+    /// Commits the transaction, and then publishes its notifications.
+    pub fn commit(&mut self) -> Result<Pending<CommitTs>, CommandError> {
+        self.start_commit()?;
         let notifications = std::mem::take(&mut self.notifications);
         let of_calls = std::mem::take(&mut self.call_notifications);
         let shared = self.registration.as_ref().map(|registration| Arc::clone(&registration.shared));

@@ -18,6 +18,7 @@ use super::shard::ShardServer;
 use crate::command::admin::{monitor, pauses};
 use crate::command::admit::{Origin, admit};
 use crate::command::dispatch::{Resolved, resolve};
+use crate::command::intents;
 use crate::command::permissions;
 use crate::command::run::{self, Remaining, Started};
 use crate::command::script_scheduler::wait_for_scripts;
@@ -260,7 +261,7 @@ pub fn run_inline<'a>(
     if queue_for_exec(session, entry, request) {
         return None;
     }
-    if session.executor.batcher.write_budget.is_full() {
+    if session.executor.batcher.write_budget.is_full() || intents::must_wait(session, entry, request) {
         return Some((entry, None));
     }
     match run::start(session, entry, request) {
@@ -310,8 +311,8 @@ fn queue_for_exec(session: &mut Session, entry: &'static CommandEntry, request: 
     waits
 }
 
-/// Runs a request that must wait for a script, a client pause or write budget, or finishes its
-/// `remaining` work.
+/// Runs a request that must wait for a script, a client pause, an intent or write budget, or
+/// finishes its `remaining` work.
 pub async fn run_deferred(
     session: &mut Session,
     entry: &'static CommandEntry,
@@ -331,6 +332,13 @@ pub async fn run_deferred(
         }
         if queue_for_exec(session, entry, request) {
             return;
+        }
+        if intents::must_wait(session, entry, request) {
+            match Box::pin(intents::wait(session, entry, request)).await {
+                Ok(true) => {}
+                Ok(false) => return,
+                Err(error) => return multi::reject(session, request, error),
+            }
         }
         waited = budget.is_full() && entry.command.flags.has(Flags::WRITE);
         if waited {

@@ -7,6 +7,7 @@
 mod backups;
 mod caches;
 mod http;
+mod prepared;
 mod services;
 
 use std::collections::VecDeque;
@@ -193,9 +194,10 @@ fn render(sources: &MetricSources) -> Option<String> {
         write_commands(&shared, &mut text);
     }
     if let Some(shared) = server {
-        services::write(&shared.engine.client(), &mut text);
+        services::write(&shared.engine.client().ignoring_intents(), &mut text);
         write_process(&shared.services.settings().dir, &mut text);
         write_engine(&shared, &mut text);
+        prepared::write(&shared.engine.client(), &mut text);
         caches::write(&shared.engine.client(), &mut text);
     } else {
         write_process(&sources.node.as_ref()?.1, &mut text);

@@ -30,6 +30,7 @@ const FILES: &[&str] = &[
     "lock",
     "transaction",
     "transaction_keys",
+    "prepared",
     "update",
     "update_buffered",
     "range_delete",

@@ -82,6 +82,7 @@ from .loading import Load, LoadProgress
 from .locks import Lock, LockEntry, LockPart, Loss, Session, SessionInfo, SessionKey
 from .maintenance import Finding, Report, check, destroy, salvage
 from .operations import Operation, Result
+from .prepared import PreparedTransaction
 from .queue_types import DeadLetter, Message, NewMessage, QueueStats, Receipt, Sent, Undecided
 from .queues import MessageQueue
 from .saga_types import PermanentFailure, Run, SagaStats, Started, Task, Verdict
@@ -168,6 +169,7 @@ __all__ = [
     "PanicError",
     "PermanentFailure",
     "PoisonedError",
+    "PreparedTransaction",
     "ProtocolError",
     "PutIf",
     "QueueStats",

@@ -32,6 +32,7 @@ from .loading import LoadProgress
 from .locks import DEFAULT_TTL, Lock, LockEntry, LockPart, Loss, Session, SessionInfo, SessionKey, session_options
 from .maintenance import Report
 from .operations import Operation, Result
+from .prepared import PreparedTransaction
 from .queues import AsyncMessageQueue as AsyncMessageQueue
 from .ranges import Bounds, Selection
 from .sagas import AsyncSaga as AsyncSaga
@@ -483,6 +484,18 @@ class AsyncDatabase(Completions):
     async def fate(self, id: bytes) -> Optional[int]:
         """Like `Database.fate`."""
         return await self._loop.run_in_executor(None, self._db.fate, id)
+
+    async def prepared(self) -> list[PreparedTransaction]:
+        """Like `Database.prepared`."""
+        return await self._in_thread(self._db.prepared)
+
+    async def commit_prepared(self, name: Name) -> int:
+        """Like `Database.commit_prepared`."""
+        return await self._in_thread(lambda: self._db.commit_prepared(name))
+
+    async def rollback_prepared(self, name: Name) -> bool:
+        """Like `Database.rollback_prepared`."""
+        return await self._in_thread(lambda: self._db.rollback_prepared(name))
 
     # -- locks --
 

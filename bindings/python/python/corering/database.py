@@ -40,6 +40,7 @@ from .locks import (
     session_list,
 )
 from .operations import Operation, Result, run
+from .prepared import PreparedTransaction, commit_prepared, list_prepared, rollback_prepared
 from .queues import MessageQueue
 from .ranges import Bounds, delete_options
 from .reading import Reader
@@ -573,6 +574,22 @@ class Database(Reader):
         `remember` period has passed and the outcome is unknown.
         """
         return fate(self._db, id)
+
+    def prepared(self) -> list[PreparedTransaction]:
+        """The transactions that `Transaction.prepare` has stored and nobody has resolved, oldest first."""
+        return list_prepared(self._db)
+
+    def commit_prepared(self, name: Name) -> int:
+        """Commits a prepared transaction, and returns the commit version. It can be repeated. Raises
+        `UnknownIdError` for an unknown name, and `WrongStateError` after a rollback.
+        """
+        return commit_prepared(self._db, name)
+
+    def rollback_prepared(self, name: Name) -> bool:
+        """Rolls a prepared transaction back; False if the name is unknown. It can be repeated. Raises
+        `WrongStateError` after a commit.
+        """
+        return rollback_prepared(self._db, name)
 
     # -- locks --
 

@@ -188,6 +188,10 @@ class AsyncTransaction(TransactionBase):
         self.version = done.version
         return done.version
 
+    async def prepare(self, name: Union[str, BytesLike]) -> None:
+        """Like `Transaction.prepare`, in another thread. After a cancellation, roll the name back."""
+        await self._async_db._in_thread(lambda: self._prepare(name))
+
     def _send(self, queue: Any, at: int) -> int:
         status = int(lib.corering_queue_commit(queue, self._tx, at))
         if status != lib.CORERING_ERROR_BUSY:

@@ -276,6 +276,16 @@ class TransactionBase(Updates):
             self._committed = before or error.may_have_committed
             raise
 
+    def _prepare(self, name: Name) -> None:
+        # Whatever fails, the end of the block must not commit in one phase.
+        try:
+            raw, results = encode_name(name), ffi.new("corering_value *")
+            with self._committing():
+                self._home.messages.check(lib.corering_tx_prepare(self._tx, raw, len(raw), results))
+            resolve(self._updates, take_results(results))
+        finally:
+            self._abandon()
+
     def _abandon(self) -> None:
         """Rolls back at the end of a block, if the transaction is still open."""
         if self._open:
@@ -397,6 +407,13 @@ class Transaction(TransactionBase):
         resolve(self._updates, take_results(results))
         self.version = int(version[0])
         return self.version
+
+    def prepare(self, name: Name) -> None:
+        """The first phase of a two-phase commit: validates the transaction, stores it durably under
+        `name`, and ends it. Its keys are held, also over restarts, until `Database.commit_prepared`
+        or `Database.rollback_prepared`. Raises what `commit` does, or `WrongStateError` for a used name.
+        """
+        self._prepare(name)
 
     def __enter__(self) -> Transaction:
         return self

@@ -33,12 +33,12 @@ const SCAN_MAX: i64 = 100_000;
 /// Number of entries read between yields.
 const SCAN_ENTRIES_PER_YIELD: usize = 128;
 
-const BASE: Flags = Flags::NOSCRIPT.or(Flags::NO_MULTI);
+pub(super) const BASE: Flags = Flags::NOSCRIPT.or(Flags::NO_MULTI);
 const FAST: Flags = BASE.or(Flags::FAST);
 const READS: Flags = FAST.or(Flags::READONLY);
 const WRITES: Flags = FAST.or(Flags::WRITE).or(Flags::DENYOOM);
 
-const fn row(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
+pub(super) const fn row(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
     Command::new(name, arity, CommandGroup::Transactions, "0.1.0", handler)
         .flags(flags)
         .categories(Categories::TRANSACTION)

@@ -2,4 +2,5 @@
 
 pub mod interactive;
 pub mod multi;
+pub mod prepared;
 pub mod watches;

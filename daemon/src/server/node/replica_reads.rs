@@ -34,6 +34,7 @@ pub struct ReplicaAccess {
 struct ReadRun {
     reader: Arc<FollowerReader>,
     client: Client,
+    ignores_intents: bool,
     arrived_ns: u64,
 }
 
@@ -54,9 +55,11 @@ impl ReplicaAccess {
 
     /// Waits until the replica is fresh enough. Returns `None` if the leader must serve the read.
     pub async fn admit(&mut self, level: ReadLevel) -> Option<()> {
-        if self.current.is_none() {
+        let ignores_intents = matches!(level, ReadLevel::Any);
+        if self.current.as_ref().is_none_or(|run| run.ignores_intents != ignores_intents) {
             let reader = self.reads.reader()?;
-            self.current = Some(ReadRun { client: reader.client().clone(), reader, arrived_ns: self.reads.now_ns() });
+            let client = if ignores_intents { reader.client().ignoring_intents() } else { reader.client().clone() };
+            self.current = Some(ReadRun { client, ignores_intents, reader, arrived_ns: self.reads.now_ns() });
         }
         let ReadRun { reader, arrived_ns, .. } = self.current.as_ref()?;
         let freshness = level.freshness(*arrived_ns, self.leader_reply_ns)?;

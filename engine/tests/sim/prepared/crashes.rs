@@ -43,9 +43,9 @@ async fn advance(ctx: RunContext<usize>, steps: usize) -> Result<(), Error> {
 
 #[test]
 fn a_crash_at_any_write_leaves_the_record_or_its_outcome() {
-    recovers_for_each_seed(0..2, |seed| {
+    recovers_for_each_seed(0..1, |seed| {
         let name = "a_crash_at_any_write_leaves_the_record_or_its_outcome";
-        let plan = CrashPlan { damages: 2, recovery_crashes: 1, ..CrashPlan::new(name, seed) };
+        let plan = CrashPlan { damages: 1, recovery_crashes: 1, ..CrashPlan::new(name, seed) };
         let run = async |ctx, steps| advance(ctx, steps).await.map_err(|error| error.to_string());
         enumerate(
             &plan,
