@@ -135,6 +135,7 @@ for_each_target!(
     number,
     page,
     peer,
+    prepared,
     proposal,
     range_tombstone,
     rdb,
@@ -175,7 +176,7 @@ const WITHOUT_DECODER: [&str; 7] =
     ["commit_outcome", "damage", "lib", "mirror_file", "mod", "pending_load", "placement"];
 
 /// The other decoders: those of the log buffer, of forwarding and of client input.
-const OTHER_DECODERS: [&str; 14] = [
+const OTHER_DECODERS: [&str; 15] = [
     "aof",
     "calls",
     "der",
@@ -184,6 +185,7 @@ const OTHER_DECODERS: [&str; 14] = [
     "log_buffer",
     "long_double",
     "number",
+    "prepared",
     "rdb",
     "rdb_file",
     "receipts",

@@ -39,6 +39,10 @@ groups:
         expr: corering_keep_log_gap == 1
         labels: { severity: warning }
         annotations: { summary: "The log archive has a gap. Create a new backup." }
+      - alert: CoreringPreparedIsForgotten
+        expr: corering_prepared_oldest_age_seconds > 60
+        labels: { severity: warning }
+        annotations: { summary: "A prepared transaction has held its keys for a minute. TX.PREPARED lists it." }
       - alert: CoreringRunsOutOfFiles
         expr: process_open_fds{job="corering"} / process_max_fds > 0.8
         labels: { severity: warning }

@@ -9,6 +9,7 @@ mod link;
 mod load;
 mod locks;
 mod options;
+mod prepared;
 mod reads;
 mod transaction;
 mod watch;

@@ -21,6 +21,7 @@ const FAULTS = [
     ["BackupIsOld", /last_success/, "-100000+0"],
     ["LogArchiveLags", /keep_log_lag/, "61+0"],
     ["LogArchiveHasGap", /keep_log_gap/, "1+0"],
+    ["PreparedIsForgotten", /prepared_oldest/, "61+0"],
     ["RunsOutOfFiles", /max_fds/, "10+0"],
     ["HasNoLeader", /has_leader/, "0+0"],
     ["CannotLoseANode", /spare_voters/, "0+0"],

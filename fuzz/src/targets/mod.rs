@@ -33,6 +33,7 @@ mod mirror;
 mod number;
 mod page;
 mod peer;
+mod prepared;
 mod proposal;
 mod range_tombstone;
 mod rdb;
@@ -93,6 +94,7 @@ pub const TARGETS: &[Target] = targets![
     number,
     page,
     peer,
+    prepared,
     proposal,
     range_tombstone,
     rdb,
