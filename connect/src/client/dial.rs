@@ -137,7 +137,7 @@ impl Dialer {
         }
     }
 
-    /// Tries each address once. `BUSY` means that a server answered, but none leads.
+    /// Tries each address once. `BUSY` means that a server is running, but is slow or does not lead.
     pub fn dial(&self, deadline: Instant) -> Result<Dialed> {
         let state = &mut *lock(&self.state);
         let addresses = match &self.target {

@@ -177,7 +177,7 @@ impl Link {
             if self.input.len() > READ_BYTES {
                 return Err(Error::malformed());
             } else if now >= deadline {
-                return Err(Error::disconnected("the server did not answer in time"));
+                return Err(Error::new(CORERING_ERROR_BUSY, "the server did not answer in time"));
             }
         }
     }
