@@ -62,7 +62,9 @@ fn load_settings(matches: &ArgMatches) -> Result<Settings, Failure> {
     let variables =
         std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let file = matches.get_one::<PathBuf>("config").map(PathBuf::as_path);
-    Ok(config::load(file, variables, flags.collect()).map_err(Failure::usage)?.settings)
+    let mut settings = config::load(file, variables, flags.collect()).map_err(Failure::usage)?.settings;
+    settings.load_encryption_key()?;
+    Ok(settings)
 }
 
 fn file_error(status: i32, path: &Path, error: impl std::fmt::Display) -> Failure {

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 
 use corering_cluster::control::ControlSender;
 use corering_cluster::join;
+use corering_cluster::node_dir::NodeDir;
 use corering_engine::layout::SUPERBLOCK_FILE;
 use corering_engine::{Engine, Error, Options, destroy};
 use corering_exec::config::Settings;
@@ -66,7 +67,7 @@ pub fn import(settings: &Settings, import: Import) -> Result<ImportReport, Failu
 
 fn refuse_other_directories(settings: &Settings, advice: &str) -> Result<(), Failure> {
     directories::refuse_backup(&settings.dir)?;
-    if join::is_node(&settings.dir)? {
+    if join::is_node(&NodeDir::of(settings))? {
         return Err(Failure::usage(format!("{} belongs to a cluster node; {advice}", settings.dir.display())));
     }
     Ok(())

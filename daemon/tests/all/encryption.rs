@@ -96,11 +96,14 @@ fn a_converted_database_works_with_the_server_and_every_tool() {
     use_tool(&["stat", &db]);
     use_tool(&["restore", &backup, &restored, "--log", &log]);
     use_tool(&["backup", &db, &backup]);
-    for dir in [&db, &restored, &salvaged] {
+    let [dump, imported] = ["dump.rdb", "imported"].map(|name| text(&home.path().join(name)));
+    use_tool(&["export", &dump, "--dir", &db]);
+    run(&["import", &dump, "--dir", &imported, FLAG, &key]);
+    for dir in [&db, &restored, &salvaged, &imported] {
         run(&["encryption", "rotate", dir, "--old-key-file", &key, "--new-key-file", &other]);
         verify(&mut Server::start_in(dir.as_ref(), &[FLAG, &other]).client(), 2);
     }
-    assert_eq!([db, backup, log, restored, salvaged].map(leaks).concat(), "");
+    assert_eq!([db, backup, log, restored, salvaged, imported].map(leaks).concat(), "");
 }
 
 #[test]
