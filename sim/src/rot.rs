@@ -11,6 +11,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use corering_engine::Error;
+use corering_engine::layout::KEYRING_FILE;
 use corering_engine::runtime::BLOCK;
 use corering_simulator::{Disk, Rng, Sim, SimConfig};
 
@@ -190,6 +191,13 @@ pub fn swap_blocks_between_tables(storage: Storage) -> Result<CorruptionCounts, 
     let pairs = swaps(&closed.disk).into_iter();
     let alike = pairs.filter(|(a, b)| a.1 == b.1 && a.0.contains("/tables/") && b.0.contains("/tables/"));
     inject_all(&closed, alike.map(|(a, b)| Corruption::Swap { a, b }))
+}
+
+/// Swaps each block of the keyring with every other block.
+pub fn swap_keyring_blocks() -> Result<CorruptionCounts, String> {
+    let closed = closed_db(Storage::Encrypted);
+    let pairs = swaps(&closed.disk).into_iter().filter(|(a, b)| a.0 == KEYRING_FILE || b.0 == KEYRING_FILE);
+    inject_all(&closed, pairs.map(|(a, b)| Corruption::Swap { a, b }))
 }
 
 /// Runs a random sample of all bit flips and block swaps, for quick tests.

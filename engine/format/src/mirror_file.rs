@@ -45,7 +45,11 @@ impl MirrorFile {
 
     /// Returns the record in the payload of one of the [copies](MirrorFile::copies).
     pub fn record_of(fs: &Arc<dyn Fs>, path: &Path, payload: Vec<u8>) -> Result<Vec<u8>> {
-        encrypted_record::decode(cipher_of(fs, path), &fs.root(), path, payload)
+        if path == Path::new(KEYRING_FILE) {
+            // An encrypted record in its place is damage, not a sign of a missing key.
+            return Ok(payload);
+        }
+        encrypted_record::decode(fs.cipher(), &fs.root(), path, payload)
     }
 
     /// Creates the file and syncs its directory. The record is `NeverWritten` until the first save.
