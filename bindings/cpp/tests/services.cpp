@@ -1,4 +1,4 @@
-// Tests message queues, sagas and caches. Usage: services DIR
+// Tests message queues, sagas, caches and prepared transactions. Usage: services DIR
 #include <corering/services.hpp>
 
 #include <cstdio>
@@ -148,9 +148,9 @@ void a_prepared_transaction_holds_its_keys_until_it_is_resolved(db &database) {
 int main(int argc, char **argv) {
     auto database = db::open(std::string(argc > 1 ? argv[1] : ".") + "/services-db", {2});
     a_call_stays_in_its_database(database, db::open(std::string(argc > 1 ? argv[1] : ".") + "/other-db", {1}));
+    a_prepared_transaction_holds_its_keys_until_it_is_resolved(database);
     messages_commit_with_other_writes(database);
     an_unknown_compensation_parks_the_run(database);
     a_load_that_throws_releases_its_lease(database);
     a_tcc_confirms_or_cancels(database);
-    a_prepared_transaction_holds_its_keys_until_it_is_resolved(database);
 }

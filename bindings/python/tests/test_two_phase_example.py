@@ -30,7 +30,8 @@ def postgres() -> Iterator[str]:
     with tempfile.TemporaryDirectory(dir="/tmp") as home:
         if user:
             shutil.chown(home, user)
-        subprocess.run([programs / "initdb", "--no-sync", "--no-locale", "-Eutf8", "-Atrust", "-Upostgres", home], user=user, cwd=home, check=True)
+        options = ["--no-sync", "--no-locale", "-Eutf8", "-Atrust", "-Upostgres"]
+        subprocess.run([programs / "initdb", *options, home], user=user, cwd=home, check=True)
         settings = ["--listen_addresses=", "--max_prepared_transactions=4"]
         with subprocess.Popen([programs / "postgres", "-D", home, "-k", home, *settings], user=user, cwd=home) as server:
             try:

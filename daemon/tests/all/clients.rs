@@ -446,7 +446,7 @@ fn command_docs_covers_our_own_commands_and_their_options() {
         let syntax = field("syntax");
         let (first, options) = syntax.split_once(' ').unwrap_or((&syntax, ""));
         assert_eq!(first, name.to_ascii_uppercase());
-        assert_eq!(options.is_empty(), name == "session.list", "{syntax}");
+        assert_eq!(options.is_empty(), matches!(&*name, "session.list" | "tx.prepared"), "{syntax}");
     }
     assert!(families.iter().zip(found).all(|((_, least), found)| found >= *least), "{found:?} of {families:?}");
     let syntax = |client: &mut Client, name: &str| docs(client, name).into_iter().find(|(field, _)| field == "syntax");

@@ -251,7 +251,7 @@ impl CrossShardProgram for CommitProgram {
         }
         self.writes.iter().try_for_each(|((keyspace, key), write)| tx.apply_buffered(*keyspace, key, write))?;
         if let Some(phase) = &self.first_phase {
-            tx.prepare(&phase.prepare, Some(phase.id), self.read_set(), &phase.dropped)?;
+            tx.prepare(phase.prepare.info(Some(phase.id)), &phase.prepare.guards, self.read_set(), &phase.dropped)?;
         }
         if let Some(request) = &self.request {
             let results = self.deferred.as_ref().map_or(&[][..], |deferred| &deferred.results);

@@ -37,7 +37,7 @@ impl Client {
         self.run_over(Keys::All, prepare.guards.clone(), durable(), move |tx| {
             let mut reads = ReadSet::default();
             let value = f(tx, &mut reads)?;
-            tx.prepare(&prepare, None, reads, &dropped).map(|()| value)
+            tx.prepare(prepare.info(None), &prepare.guards, reads, &dropped).map(|()| value)
         })
     }
 

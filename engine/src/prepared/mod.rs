@@ -46,6 +46,14 @@ pub struct Prepare {
     pub guards: Vec<Guard>,
 }
 
+impl Prepare {
+    /// The prepare fills in the time and the number of writes.
+    pub(crate) fn info(&self, transaction: Option<TransactionId>) -> PreparedInfo {
+        let (name, coordinator) = (self.name.clone(), self.coordinator.clone());
+        PreparedInfo { name, coordinator, transaction, prepared_ms: 0, writes: 0 }
+    }
+}
+
 /// What must not change until a prepared transaction is resolved, besides the keys that it writes.
 #[derive(Clone, Debug, Default)]
 pub struct ReadSet {

@@ -22,6 +22,7 @@ use corering_lsm::Lookup;
 use corering_lsm::collection::WorkingCopy;
 use corering_lsm::range::Range;
 use corering_txn::TxError;
+use corering_txn::lock::Guard;
 
 use super::dropped_keyspaces::DroppedKeyspaces;
 use super::edits::plain_put;
@@ -29,12 +30,9 @@ use super::range_deletes::range_tombstones;
 use super::recover::OfflineShard;
 use super::tx::{Tx, check_sizes};
 use crate::prepared::record::{KeyExpiry, Outcome, PREPARED, PREPARED_OUTCOMES, Record, malformed};
-use crate::prepared::{
-    Decision, INTENT_CONFLICT, Intents, OUTCOME_TTL_MS, PREPARED_MAX, Prepare, PreparedInfo, ReadSet,
-};
+use crate::prepared::{Decision, INTENT_CONFLICT, Intents, OUTCOME_TTL_MS, PREPARED_MAX, PreparedInfo, ReadSet};
 use crate::wire::Wire;
 use crate::write_batch::{Destination, RoutedOps};
-use crate::{ScanRange, TransactionId};
 
 /// The commit of either phase logs a part on every shard. A record then survives a crash only with
 /// the unsynced writes that it builds on, and a write to a released key only with the resolve.
@@ -101,12 +99,12 @@ impl Tx<'_> {
     /// Replaces the writes so far by a prepared record.
     pub(crate) fn prepare(
         &mut self,
-        prepare: &Prepare,
-        transaction: Option<TransactionId>,
+        info: PreparedInfo,
+        guards: &[Guard],
         read_set: ReadSet,
         dropped: &DroppedKeyspaces,
     ) -> Result<()> {
-        let name = &prepare.name[..];
+        let name = &info.name[..];
         self.close_collection();
         let draft = self.take_writes();
         self.discard();
@@ -132,15 +130,13 @@ impl Tx<'_> {
         let own_keys = writes.iter().filter(|op| op.keyspace < Keyspace::FIRST_INTERNAL).count();
         let record = Record {
             info: PreparedInfo {
-                name: name.to_vec(),
-                coordinator: prepare.coordinator.clone(),
-                transaction,
                 prepared_ms: self.now_ms(),
                 writes: (own_keys + deleted_ranges.len()) as u64,
+                ..info.clone()
             },
-            locks: prepare.guards.iter().map(|guard| guard.name.clone()).collect(),
+            locks: guards.iter().map(|guard| guard.name.clone()).collect(),
             reads,
-            read_ranges: read_set.ranges.iter().filter_map(ScanRange::bounds).collect(),
+            read_ranges: read_set.ranges.iter().filter_map(|range| range.bounds()).collect(),
             ranges_expire: read_set.ranges_expire,
             postponed: writes.iter().filter_map(|op| self.postpone_expiry(*op).transpose()).collect::<Result<_>>()?,
             deleted_ranges,
@@ -172,7 +168,7 @@ impl Tx<'_> {
         Ok(Some(KeyExpiry { keyspace, key: key.to_vec(), expiry: old.expiry }))
     }
 
-    /// Fails if the transaction is prepared with a [coordinator](Prepare::coordinator).
+    /// Fails if the transaction is prepared with a [coordinator](PreparedInfo::coordinator).
     pub fn check_outside_coordinator(&self, name: &[u8]) -> Result<()> {
         if self.shards[0].intents.current().list().any(|info| info.name == name && !info.coordinator.is_empty()) {
             return refuse(Refusal::WrongState, name, "can be resolved only by its own coordinator");
