@@ -1,12 +1,15 @@
 #!/usr/bin/env bash
-# Tests that take too long for `make test`. Usage: bash scripts/soak.sh MINUTES [readme] [clients] [seeds] (default: all)
+# Tests that take too long for `make test`. Usage: bash scripts/soak.sh MINUTES [readme] [packages] [clients] [migration] [seeds] (default: all)
 #
 # readme  runs the README's commands verbatim in a fresh clone of HEAD, with no time limit.
-# clients runs Cluster and Sentinel clients through 100 failovers, and job queue workers through 20.
+# clients runs Cluster and Sentinel clients through 100 failovers, and job queue workers through 20; then the
+#         C, C++ and Python suites against every backend.
+# packages builds every package from source, and installs and runs it in a clean root or environment.
+# migration moves five million keys from a live Redis and a live Valkey, and times their import.
 # seeds   repeats rounds of new seeds, fuzzing, crash tests, real-disk tests and failovers. No round starts after MINUTES.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-minutes=${1:?usage: soak.sh MINUTES [readme] [clients] [seeds]}
+minutes=${1:?usage: soak.sh MINUTES [readme] [packages] [clients] [migration] [seeds]}
 shift
 
 say() { echo "soak: $*"; }
@@ -54,6 +57,8 @@ soak_readme() (
     say "the README's commands work"
 )
 
+soak_packages() { bash scripts/package-test.sh; }
+
 soak_clients() (
     target=${CARGO_TARGET_DIR:-$PWD/target}
     python=${CORERING_PYTHON_WORK:-$PWD/target/python-test}/clean/bin/python
@@ -62,6 +67,15 @@ soak_clients() (
     export CORERING_TEST_SERVER=$target/debug/corering CORERING_TEST_TAKE_OVERS=100 PYTHONDONTWRITEBYTECODE=1
     (cd daemon/tests/redis_py && "$python" -m pytest -q -s -p no:cacheprovider test_cluster_clients.py soak_workers.py)
     for file in cluster_clients.test.mjs bullmq.soak.mjs; do node --test "$target/node-test/$file"; done
+    PYTHON=$python bash scripts/backends.sh
+)
+
+soak_migration() (
+    bash scripts/prepare.sh
+    cargo build --release -p corering
+    # shellcheck source=scripts/test-env.sh
+    . scripts/test-env.sh
+    python3 scripts/migration-soak.py "${CARGO_TARGET_DIR:-$PWD/target}/release/corering" 5000000
 )
 
 soak_seeds() {
@@ -85,11 +99,11 @@ soak_seeds() {
     done
 }
 
-[ $# != 0 ] || set -- readme clients seeds
+[ $# != 0 ] || set -- readme packages clients migration seeds
 for part in "$@"; do
     case $part in
-        readme | clients | seeds) "soak_$part" ;;
-        *) echo "usage: soak.sh MINUTES [readme] [clients] [seeds]" >&2; exit 2 ;;
+        readme | packages | clients | migration | seeds) "soak_$part" ;;
+        *) echo "usage: soak.sh MINUTES [readme] [packages] [clients] [migration] [seeds]" >&2; exit 2 ;;
     esac
 done
 say passed

@@ -31,6 +31,9 @@ fn main() {
         Some(("backup", matches)) => backup::run_backup(matches),
         Some(("restore", matches)) => backup::run_restore(matches),
         Some(("salvage", matches)) => salvage::run(matches),
+        Some(("import", matches)) => cli::transfer::run_import(matches),
+        Some(("export", matches)) => cli::transfer::run_export(matches),
+        Some(("encryption", matches)) => cli::encryption::run(matches),
         Some(("cache", matches)) => cache::run(matches),
         Some(("locks", matches)) => locks::run(matches),
         Some(("queues", matches)) => cli::services::run_queues(matches),
@@ -38,6 +41,8 @@ fn main() {
         Some(("cluster", matches)) => cluster::run(matches),
         Some(("chaos", matches)) => chaos::run(matches),
         Some(("bench", matches)) => bench::cli::run(matches),
+        Some(("completions", matches)) => cli::generate::run_completions(matches),
+        Some(("man-pages", matches)) => cli::generate::run_man_pages(matches),
         _ => Err(Failure::usage("no such command")),
     };
     let status = match result {
@@ -53,8 +58,9 @@ fn main() {
 
 fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
     let file = matches.get_one::<PathBuf>("config").cloned();
-    let config::LoadedSettings { settings, warnings } =
+    let config::LoadedSettings { mut settings, warnings } =
         config::load(file.as_deref(), utf8_variables(), cli::flags_given(matches)).map_err(Failure::usage)?;
+    settings.load_encryption_key()?;
     if matches.get_flag("check") {
         // Warnings first: they may explain an error.
         warnings.iter().try_for_each(|warning| exit::print(format_args!("warning: {warning}\n")))?;

@@ -102,6 +102,7 @@ macro_rules! for_each_target {
 }
 
 for_each_target!(
+    aof,
     backup,
     batch,
     block,
@@ -113,6 +114,7 @@ for_each_target!(
     copy_marker,
     der,
     edits,
+    encryption,
     entry,
     entry_log,
     ephemeral,
@@ -134,9 +136,11 @@ for_each_target!(
     number,
     page,
     peer,
+    prepared,
     proposal,
     range_tombstone,
     rdb,
+    rdb_file,
     read_index,
     receipts,
     record,
@@ -162,13 +166,20 @@ fn every_target_is_tested() {
 const FORMAT_DIRS: [&str; 3] =
     ["../engine/format/src", "../engine/raft/src/format", "../engine/src/replication/format"];
 /// Format files that another file's target covers.
-const COVERED_BY: [(&str, &str); 3] = [("change", "record"), ("le", "record"), ("set_backs", "proposal")];
+const COVERED_BY: [(&str, &str); 5] = [
+    ("encrypted_record", "encryption"),
+    ("keyring", "encryption"),
+    ("change", "record"),
+    ("le", "record"),
+    ("set_backs", "proposal"),
+];
 /// Format files that decode nothing.
 const WITHOUT_DECODER: [&str; 7] =
     ["commit_outcome", "damage", "lib", "mirror_file", "mod", "pending_load", "placement"];
 
 /// The other decoders: those of the log buffer, of forwarding and of client input.
-const OTHER_DECODERS: [&str; 13] = [
+const OTHER_DECODERS: [&str; 16] = [
+    "aof",
     "calls",
     "der",
     "forwarding",
@@ -177,7 +188,9 @@ const OTHER_DECODERS: [&str; 13] = [
     "log_buffer",
     "long_double",
     "number",
+    "prepared",
     "rdb",
+    "rdb_file",
     "receipts",
     "reply",
     "request",

@@ -13,7 +13,7 @@ enum what {
     /* inputs */
     KEY, NUMBER_KEY, PATH, OPTIONS, WRITE_OPTIONS, READ_OPTIONS, SCAN_OPTIONS, KEYS, OPS, CONDITION,
     SESSION, SESSION_OPTIONS, LOCK_NAME, LOCK_OPTIONS, WATCH_OPTIONS, TX_OPTIONS, TX_ID, TX_USAGE, GUARDS,
-    ELEMENT, PACKED_TUPLE, EMPTY_REPORT,
+    ELEMENT, PACKED_TUPLE, EMPTY_REPORT, MASTER_KEY,
     UNSERVED_URL, CONNECT_OPTIONS, LOAD_OPTIONS, LOAD_ENTRIES, MQ_OP, SAGA_OP, CACHE_OP, LOOKUP_OP, EMPTY_REPLY,
     /* inputs that the call also writes */
     LOAD_STATS, STATS, OWNED_VALUE,
@@ -196,6 +196,30 @@ CALL(tx_release) { uint64_t at = 1; (void)corering_tx_savepoint(AT(0), &at); ret
 CALL(tx_guard) { return corering_tx_guard(AT(0), AT(1), LEN(0)); }
 CALL(tx_commit) { (void)corering_tx_put(AT(0), TEXT("committed"), TEXT("v"), NULL); return corering_tx_commit(AT(0), AT(1)); }
 CALL(tx_rollback) { return corering_tx_rollback(AT(0)); }
+/* A name can be prepared only once, so a new one replaces each valid name. */
+static inline uint64_t new_name(void) { static uint64_t last; return __atomic_add_fetch(&last, 1, __ATOMIC_RELAXED); }
+static inline uint64_t prepared_name(corering_db *db)
+{
+    const uint64_t name = new_name();
+    corering_tx *tx;
+    if (corering_tx_begin(db, NULL, &tx) == CORERING_OK) {
+        (void)corering_tx_prepare(tx, &name, sizeof name, NULL);
+        (void)corering_tx_free(tx);
+    }
+    return name;
+}
+#define AS_NAME(name) AT(1) != NULL ? &(name) : NULL, LEN(0) == 1 ? sizeof(name) : LEN(0)
+CALL(tx_prepare) {
+    const uint64_t name = new_name();
+    corering_write_options apart; /* Its key stays held, and other calls scan keyspace 0. */
+    (void)corering_write_options_init(&apart, sizeof apart);
+    apart.keyspace = 11;
+    (void)corering_tx_incr(AT(0), &name, sizeof name, 1, &apart, NULL);
+    return corering_tx_prepare(AT(0), AS_NAME(name), AT(2));
+}
+CALL(prepared_list) { uint64_t name = prepared_name(AT(0)); int32_t status = corering_prepared_list(AT(0), AT(1)); if (status >= 0) { (void)corering_prepared_rollback(AT(0), &name, sizeof name); } return status; }
+CALL(prepared_commit) { uint64_t name = prepared_name(AT(0)); return corering_prepared_commit(AT(0), AS_NAME(name), AT(2)); }
+CALL(prepared_rollback) { uint64_t name = prepared_name(AT(0)); return corering_prepared_rollback(AT(0), AS_NAME(name)); }
 CALL(tx_fate) { return corering_tx_fate(AT(0), AT(1), AT(2)); }
 /* A function pointer cannot be stored in an object pointer. */
 static inline int32_t put_callback(corering_tx *tx, void *context) { (void)context; return corering_tx_put(tx, TEXT("transacted"), TEXT("v"), NULL); }
@@ -255,6 +279,11 @@ CALL(next_message) { int32_t status; while ((status = corering_next_message(AT(0
 CALL(message_count) { return corering_message_count(AT(0), AT(1)); }
 CALL(message_fd) { return corering_message_fd(AT(0), AT(1)); }
 CALL(check) { return corering_check(AT(0), AT(1)); }
+CALL(check_with_key) { return corering_check_with_key(AT(0), AT(1), LEN(0), AT(2)); }
+CALL(salvage_with_key) { return corering_salvage_with_key(AT(0), AT(1), AT(2), LEN(0), AT(3)); }
+CALL(restore_with_key) { return corering_restore_with_key(AT(0), AT(1), 0, AT(2), AT(3), LEN(0), AT(4), AT(5)); }
+CALL(rotate_key) { return corering_rotate_key(AT(0), AT(1), LEN(0), AT(2), LEN(1)); }
+CALL(convert) { return corering_convert(AT(0), AT(1), AT(2), LEN(0), AT(3), LEN(1)); }
 CALL(salvage) { return corering_salvage(AT(0), AT(1), AT(2)); }
 CALL(destroy) { return corering_destroy(AT(0), AT(1)); }
 CALL(report_free) { return corering_report_free(AT(0)); }
@@ -406,6 +435,10 @@ static const struct function functions[] = {
     F(batch_delete_range, OK, OK, POINTERS(HANDLE(batch, BATCH), IN(range, SCAN_OPTIONS, INVALID)), NONE),
     F(tx_delete_range, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(range, SCAN_OPTIONS, INVALID)), NONE),
     F(keyspace_open, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(name, KEY, INVALID), OUT(keyspace, PLAIN, uint32_t, INVALID)), LENGTHS({"name_len", 1, INVALID})),
+    F(tx_prepare, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(name, KEY, INVALID), OUT(results, NEW_VALUE, corering_value, OK)), LENGTHS({"name_len", 1, INVALID})),
+    F(prepared_list, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(list, NEW_VALUE, corering_value, INVALID)), NONE),
+    F(prepared_commit, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(name, KEY, INVALID), OUT(version, PLAIN, uint64_t, OK)), LENGTHS({"name_len", 1, INVALID})),
+    F(prepared_rollback, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(name, KEY, INVALID)), LENGTHS({"name_len", 1, INVALID})),
     F(keyspace_list, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(names, NEW_VALUE, corering_value, INVALID)), NONE),
     F(keyspace_drop, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(name, KEY, INVALID)), LENGTHS({"name_len", 1, INVALID})),
     F(append, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, LOCK_NAME, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(new_len, PLAIN, size_t, OK)), LENGTHS({"key_len", LOCK_NAME_LEN, OK}, {"value_len", 1, OK})),
@@ -438,6 +471,11 @@ static const struct function functions[] = {
     F(message_fd, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(fd, PLAIN, int32_t, INVALID)), NONE),
     /* The paths do not exist. */
     F(check, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(dir, PATH, INVALID), OUT(report, PLAIN, corering_report, CORERING_ERROR_IO)), NONE),
+    F(check_with_key, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(dir, PATH, INVALID), IN(key, MASTER_KEY, INVALID), OUT(report, PLAIN, corering_report, CORERING_ERROR_IO)), LENGTHS({"key_len", 32, INVALID})),
+    F(salvage_with_key, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(dir, PATH, INVALID), IN(new_dir, PATH, INVALID), IN(key, MASTER_KEY, INVALID), OUT(report, PLAIN, corering_report, CORERING_ERROR_IO)), LENGTHS({"key_len", 32, INVALID})),
+    F(restore_with_key, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(image, PATH, INVALID), IN(log, PATH, CORERING_ERROR_IO), IN(dir, PATH, INVALID), IN(key, MASTER_KEY, INVALID), OUT(version, PLAIN, uint64_t, CORERING_ERROR_IO), OUT(time_ms, PLAIN, uint64_t, CORERING_ERROR_IO)), LENGTHS({"key_len", 32, INVALID})),
+    F(rotate_key, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(dir, PATH, INVALID), IN(old_key, MASTER_KEY, INVALID), IN(new_key, MASTER_KEY, INVALID)), LENGTHS({"old_key_len", 32, INVALID}, {"new_key_len", 32, INVALID})),
+    F(convert, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(dir, PATH, INVALID), IN(new_dir, PATH, INVALID), IN(old_key, MASTER_KEY, INVALID), IN(new_key, MASTER_KEY, INVALID)), LENGTHS({"old_key_len", 32, INVALID}, {"new_key_len", 32, INVALID})),
     F(salvage, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(dir, PATH, INVALID), IN(new_dir, PATH, INVALID), OUT(report, PLAIN, corering_report, CORERING_ERROR_IO)), NONE),
     F(destroy, CORERING_NOT_FOUND, CORERING_NOT_FOUND, POINTERS(IN(dir, PATH, INVALID), OUT(report, PLAIN, corering_report, CORERING_NOT_FOUND)), NONE),
     F(report_free, OK, OK, POINTERS(IN(report, EMPTY_REPORT, OK)), NONE),

@@ -1,4 +1,4 @@
-// Tests message queues, sagas and caches. Usage: services DIR
+// Tests message queues, sagas, caches and prepared transactions. Usage: services DIR
 #include <corering/services.hpp>
 
 #include <cstdio>
@@ -129,11 +129,26 @@ void a_load_that_throws_releases_its_lease(db &database) {
     CHECK(pages.stats().limit_bytes == 0);
 }
 
+void a_prepared_transaction_holds_its_keys_until_it_is_resolved(db &database) {
+    for (const char *name : {"first", "second"}) {
+        auto tx = database.begin();
+        tx.put(name, "v");
+        tx.prepare(name);
+    }
+    const auto all = database.prepared();
+    CHECK(all.size() == 2 && all[0].name == "first" && all[1].name == "second" && all[1].prepared_unix_ms >> 40 == 1);
+    CHECK(code(database.try_get("first")) == CORERING_ERROR_BUSY);
+    CHECK(database.commit_prepared("first") > 0 && database.rollback_prepared("second") && !database.rollback_prepared("third"));
+    CHECK(code(database.try_commit_prepared("second")) == CORERING_ERROR_WRONG_STATE);
+    CHECK(database.get("first") && !database.get("second") && database.prepared().empty());
+}
+
 } // namespace
 
 int main(int argc, char **argv) {
     auto database = db::open(std::string(argc > 1 ? argv[1] : ".") + "/services-db", {2});
     a_call_stays_in_its_database(database, db::open(std::string(argc > 1 ? argv[1] : ".") + "/other-db", {1}));
+    a_prepared_transaction_holds_its_keys_until_it_is_resolved(database);
     messages_commit_with_other_writes(database);
     an_unknown_compensation_parks_the_run(database);
     a_load_that_throws_releases_its_lease(database);

@@ -198,6 +198,7 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
     if !node.groups.may_change_members(client.slots()) {
         return Err(json!({ "wait": "the first data group has not reported yet" }));
     }
+    let keyring = super::node_dir::keyring_for_join(node.keyring.as_ref(), request)?;
     let number = node.peers.node_id_by_key(key);
     let required = node.peers.access.get().protection();
     let shortfall = Protection::from_json(&request["protection"]).and_then(|offered| offered.shortfall(required));
@@ -215,6 +216,7 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
         "secret": hex(&node.peers.first_secret),
         "removals": node.peers.removals().to_json(),
         "consensus": algorithm.name(),
+        "keyring": keyring,
         "node": number.0,
         "peers": peers,
     });

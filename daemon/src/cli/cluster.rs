@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use corering_cluster::groups::commands::{HOLDS_REPLICAS, IN_PROGRESS};
+use corering_cluster::node_dir::NodeDir;
 use corering_cluster::operator::Refusal;
 use corering_cluster::status::ADMIN_CLIENT;
 use corering_cluster::{join, operator, transfer};
@@ -65,6 +66,7 @@ pub fn command() -> Command {
         .subcommand(
             Command::new("alone")
                 .about("Convert a stopped node's directory into a standalone database, keeping all of its data")
+                .arg(super::encryption::key_flag())
                 .arg(Arg::new("dir").value_name("DIR").required(true).value_parser(value_parser!(PathBuf))),
         )
 }
@@ -99,6 +101,7 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
         Some((name @ ("grow" | "split" | "balance" | "backup"), matches)) => super::cluster_groups::run(name, matches),
         Some(("alone", matches)) => {
             let dir = matches.get_one::<PathBuf>("dir").cloned().unwrap_or_default();
+            let dir = NodeDir::new(dir, super::encryption::key(matches)?);
             let last = crate::cli::last_entry::LastEntry::read(&dir);
             join::convert_to_standalone(&dir)?;
             if let Ok(Some(last)) = last {

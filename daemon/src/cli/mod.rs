@@ -8,6 +8,8 @@ pub mod cluster;
 mod cluster_demo;
 mod cluster_groups;
 mod connect;
+pub mod encryption;
+pub mod generate;
 mod last_entry;
 mod live;
 pub mod locks;
@@ -15,6 +17,7 @@ pub mod offline;
 pub mod salvage;
 pub mod services;
 mod shared;
+pub mod transfer;
 mod values;
 
 use std::path::PathBuf;
@@ -38,6 +41,9 @@ pub fn command() -> Command {
         .subcommand(backup::backup_command())
         .subcommand(backup::restore_command())
         .subcommand(salvage::command())
+        .subcommand(transfer::import_command())
+        .subcommand(transfer::export_command())
+        .subcommand(encryption::command())
         .subcommand(cache::command())
         .subcommand(locks::command())
         .subcommand(services::queues_command())
@@ -45,6 +51,8 @@ pub fn command() -> Command {
         .subcommand(cluster::command())
         .subcommand(chaos::command())
         .subcommand(bench::cli::command())
+        .subcommand(generate::completions_command())
+        .subcommand(generate::man_pages_command())
 }
 
 fn serve() -> Command {
@@ -85,7 +93,7 @@ fn flag(setting: &'static Setting) -> Arg {
     argument
         .visible_aliases(setting.former_name)
         .action(action)
-        .allow_hyphen_values(matches!(setting.name, "requirepass" | "bind" | "slowlog-log-slower-than"))
+        .allow_hyphen_values(matches!(setting.name, "requirepass" | "masterauth" | "bind" | "slowlog-log-slower-than"))
 }
 
 /// The settings given as flags, with their values.

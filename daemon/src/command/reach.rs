@@ -73,7 +73,7 @@ impl Reach {
         match name {
             "scan" | "keys" | "dbsize" | "randomkey" | "flushdb" | "flushall" | "lock.list" | "lock.scan"
             | "mq.list" | "saga.list" | "cache.limit" | "cache.stats" => return Reach::EachGroup,
-            "swapdb" | "monitor" | "client|pause" | "client|unblock" => return Reach::Unsupported,
+            "swapdb" | "sync" | "monitor" | "client|pause" | "client|unblock" => return Reach::Unsupported,
             "client|tracking" if !request.arg(2).eq_ignore_ascii_case(b"off") => return Reach::Unsupported,
             // The engine picks a number that puts the key into the prefix's group.
             "key.seq" => return Reach::of_key(request.arg(1)),

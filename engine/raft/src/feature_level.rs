@@ -18,8 +18,10 @@ impl FeatureLevel {
     pub const RAFT_RS: FeatureLevel = FeatureLevel(1);
     /// Followers serve clients themselves, and every leader answers their requests.
     pub const EVERY_NODE_SERVES: FeatureLevel = FeatureLevel(2);
+    /// Replicas honour the intents of prepared transactions.
+    pub const PREPARED_TRANSACTIONS: FeatureLevel = FeatureLevel(3);
     /// A cluster may have several groups.
-    pub const GROUPS: FeatureLevel = FeatureLevel(3);
+    pub const GROUPS: FeatureLevel = FeatureLevel(4);
     /// The level of this build.
     pub const CURRENT: FeatureLevel = FeatureLevel::GROUPS;
 }

@@ -23,6 +23,7 @@ use corering_format::superblock::Superblock;
 use corering_lsm::compaction::{Retention, RunTarget, TABLE_BYTES, WriteExtent, write_run};
 use corering_lsm::source::Source;
 use corering_lsm::table_set::{Run, open_table};
+use corering_runtime::host::Machine;
 use corering_runtime::{Executor, Fs, Host, ShardMain};
 
 use super::capture::Capture;
@@ -30,6 +31,7 @@ use super::create::write_backup;
 use super::restore::{begin_restore, finish_restore, restored_env};
 use super::store::{BACKUP_ROOT_FILE, BackupStore, list, read_backup_root_in};
 use super::{BackupReport, RestoreReport, TableCopier, backup_table_path, open_backup_table, restored_superblock};
+use crate::encryption::{EncryptionKey, copy_keyring, has_keyring, unlock_dir};
 use crate::engine::Engine;
 use crate::shard::recover::{ShardEnv, create_shard};
 
@@ -58,7 +60,11 @@ impl Engine {
                     dest.root().display()
                 )));
             }
-            let (copier, store) = (TableCopier::new(executor, &host.clock()), BackupStore::open(dest)?);
+            let (copier, store) = (TableCopier::new(executor, &host.clock()), BackupStore::open(Arc::clone(&dest))?);
+            // Only the root group has one. The others use its data key.
+            if has_keyring(&host.fs())? {
+                copy_keyring(&host.fs(), &dest)?;
+            }
             Ok(write_backup(&copier, capture, &host.fs(), &store).await?.report)
         };
         let task: ShardMain = Box::new(move |executor| Box::pin(async move { done.complete(write(executor).await) }));
@@ -74,6 +80,13 @@ fn is_group_dir(name: &str) -> bool {
 pub(super) fn is_cluster_backup(source: &Arc<dyn Fs>) -> Result<bool> {
     let names = list(source, "")?;
     Ok(names.iter().any(|name| is_group_dir(name)) && names.iter().all(|name| name != BACKUP_ROOT_FILE))
+}
+
+/// Unlocks any backup. That of a cluster has its keyring in the root group's directory.
+pub(super) fn unlock_backup(dir: &Path, key: Option<&EncryptionKey>) -> Result<Arc<dyn Fs>> {
+    let (fs, root) = (Machine::new(dir, false)?.fs(), dir.join(ROOT_GROUP_DIR));
+    let unlocked = unlock_dir(if is_cluster_backup(&fs)? && root.exists() { &root } else { dir }, key)?.fs();
+    Ok(unlocked.cipher().map(|cipher| cipher.attach_to_fs(&fs)).unwrap_or(fs))
 }
 
 struct GroupBackup {
@@ -115,7 +128,10 @@ pub(super) async fn restore(
     let issued = groups.iter().map(|group| group.image.superblock.reserved_commits).fold(at, Ord::max);
     let superblock =
         Superblock { slots: None, set_backs: Default::default(), ..restored_superblock(root, issued, &**host) };
-    let (_lock, env) = (begin_restore(&fs)?, restored_env(&superblock, &**host));
+    let (_lock, env) = (begin_restore(&fs)?, restored_env(&**host, &superblock));
+    let with_keyring =
+        if source.cipher().is_some() { &host.fs_at(&source.root().join(ROOT_GROUP_DIR))? } else { source };
+    copy_keyring(with_keyring, &fs)?;
     let (copier, mut manifests) = (TableCopier::urgent(Rc::clone(executor), &host.clock()), Vec::new());
     let mut next_file = 1;
     for shard in (0..superblock.shards).map(ShardId) {

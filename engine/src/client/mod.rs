@@ -19,6 +19,7 @@ mod leader;
 mod load;
 mod lock;
 mod pinned;
+mod prepared;
 mod range_delete;
 mod read;
 mod read_view;
@@ -141,6 +142,7 @@ pub struct Client {
     shared: Arc<ClientShared>,
     /// The tag by which a `Follower` recognizes this client's writes, or zero for none.
     writer_tag: u64,
+    ignores_intents: bool,
 }
 
 /// The context of a task that runs on a shard thread.
@@ -156,7 +158,7 @@ pub struct Local {
 
 impl Client {
     pub(crate) fn new(shared: Arc<ClientShared>) -> Client {
-        Client { shared, writer_tag: 0 }
+        Client { shared, writer_tag: 0, ignores_intents: false }
     }
 
     /// Returns a client whose writes carry the tag `mark`, by which a [`crate::Follower`]
@@ -183,6 +185,14 @@ impl Client {
     /// Returns the engine's clock.
     pub fn clock(&self) -> &Arc<dyn Clock> {
         &self.shared.clock
+    }
+
+    /// Stops the clock that expires keys at `unix_ms`, or releases it, to replay another server's
+    /// writes as of their own time. Keys that expired after `unix_ms` may be visible again meanwhile.
+    /// The hold is neither stored nor replicated.
+    #[doc(hidden)]
+    pub fn hold_clock(&self, unix_ms: Option<u64>) {
+        self.shared.root.clock().set_ceiling(unix_ms);
     }
 
     /// Returns the durability level of writes that do not specify one.

@@ -9,6 +9,7 @@ mod consensus;
 mod consensus_faults;
 mod destroy;
 mod edits;
+mod encryption;
 mod engine;
 mod eviction;
 mod expiry;
@@ -25,6 +26,7 @@ mod logged_load;
 mod lost_segment;
 mod order;
 mod planted;
+mod prepared;
 mod range_deletes;
 mod receipts;
 #[path = "../support/register.rs"]

@@ -1,5 +1,6 @@
 //! The fuzz targets, one file per decoder.
 
+mod aof;
 mod backup;
 mod batch;
 mod block;
@@ -11,6 +12,7 @@ mod compressed;
 mod copy_marker;
 mod der;
 mod edits;
+mod encryption;
 mod entry;
 mod entry_log;
 mod ephemeral;
@@ -32,9 +34,11 @@ mod mirror;
 mod number;
 mod page;
 mod peer;
+mod prepared;
 mod proposal;
 mod range_tombstone;
 mod rdb;
+mod rdb_file;
 mod read_index;
 mod receipts;
 mod record;
@@ -59,6 +63,7 @@ macro_rules! targets {
 }
 
 pub const TARGETS: &[Target] = targets![
+    aof,
     backup,
     batch,
     block,
@@ -70,6 +75,7 @@ pub const TARGETS: &[Target] = targets![
     copy_marker,
     der,
     edits,
+    encryption,
     entry,
     entry_log,
     ephemeral,
@@ -91,9 +97,11 @@ pub const TARGETS: &[Target] = targets![
     number,
     page,
     peer,
+    prepared,
     proposal,
     range_tombstone,
     rdb,
+    rdb_file,
     read_index,
     receipts,
     record,

@@ -20,9 +20,11 @@ from ._native import ffi as _ffi
 from ._native import lib as _lib
 from .cache_types import CacheStats, KeyAccess, Lookup
 from .caching import Cache
-from .connecting import connect, deadline
+from .connecting import connect
 from .database import Batch, Database, Snapshot, restore
 from .database import open_database as open
+from .deadlines import deadline
+from .encryption import convert, rotate_key
 from .errors import (
     AbiMismatchError,
     BatchTooLargeError,
@@ -73,6 +75,7 @@ from .errors import (
     UnknownIdError,
     UnsupportedError,
     ValueTooLargeError,
+    WrongKeyError,
     WrongSecretError,
     WrongStateError,
     WrongTokenError,
@@ -82,6 +85,7 @@ from .loading import Load, LoadProgress
 from .locks import Lock, LockEntry, LockPart, Loss, Session, SessionInfo, SessionKey
 from .maintenance import Finding, Report, check, destroy, salvage
 from .operations import Operation, Result
+from .prepared import PreparedTransaction
 from .queue_types import DeadLetter, Message, NewMessage, QueueStats, Receipt, Sent, Undecided
 from .queues import MessageQueue
 from .saga_types import PermanentFailure, Run, SagaStats, Started, Task, Verdict
@@ -168,6 +172,7 @@ __all__ = [
     "PanicError",
     "PermanentFailure",
     "PoisonedError",
+    "PreparedTransaction",
     "ProtocolError",
     "PutIf",
     "QueueStats",
@@ -205,12 +210,14 @@ __all__ = [
     "ValueTooLargeError",
     "Verdict",
     "Watch",
+    "WrongKeyError",
     "WrongSecretError",
     "WrongStateError",
     "WrongTokenError",
     "aio",
     "check",
     "connect",
+    "convert",
     "deadline",
     "destroy",
     "open",
@@ -218,6 +225,7 @@ __all__ = [
     "pack_range",
     "recipes",
     "restore",
+    "rotate_key",
     "salvage",
     "unpack",
 ]

@@ -5,7 +5,6 @@
 pub mod commands;
 pub mod status;
 
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -13,7 +12,7 @@ use std::time::{Duration, Instant};
 use corering_engine::options::MEMORY_MIN;
 use corering_engine::raft::{Member, RaftOptions};
 use corering_engine::runtime::host::Machine;
-use corering_engine::runtime::{Executor, Host, LocalFuture, off_core};
+use corering_engine::runtime::{Executor, Fs, Host, LocalFuture, off_core};
 use corering_engine::{Error, Options, Result};
 use corering_groups::{Config, Environment, GroupId, Leader};
 
@@ -57,7 +56,8 @@ pub(crate) fn config(peers: &PeerDirectory, raft: RaftOptions, options: &Options
 }
 
 pub(crate) struct NodeEnvironment {
-    dir: PathBuf,
+    /// All groups use its cipher, so a node has one keyring.
+    root: Arc<dyn Fs>,
     control: ControlSender,
     chaos: Arc<Chaos>,
     /// Set before any data group runs.
@@ -66,8 +66,8 @@ pub(crate) struct NodeEnvironment {
 }
 
 impl NodeEnvironment {
-    pub fn new(dir: PathBuf, control: ControlSender, chaos: Arc<Chaos>) -> NodeEnvironment {
-        NodeEnvironment { dir, control, chaos, started: OnceLock::new(), root_engine_closed: Notifier::default() }
+    pub fn new(root: Arc<dyn Fs>, control: ControlSender, chaos: Arc<Chaos>) -> NodeEnvironment {
+        NodeEnvironment { root, control, chaos, started: OnceLock::new(), root_engine_closed: Notifier::default() }
     }
 
     fn run_blocking<'a>(
@@ -83,7 +83,8 @@ impl NodeEnvironment {
 
 impl Environment for NodeEnvironment {
     fn host(&self, group: GroupId) -> Result<Arc<dyn Host>> {
-        Ok(Arc::new(Machine::new(&self.dir.join(group.dir()), false)?))
+        let host: Arc<dyn Host> = Arc::new(Machine::new(&self.root.root().join(group.dir()), false)?);
+        Ok(self.root.cipher().map(|cipher| cipher.attach_to_host(&host)).unwrap_or(host))
     }
 
     fn log_executor(&self, executor: Rc<dyn Executor>) -> Rc<dyn Executor> {

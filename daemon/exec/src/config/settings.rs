@@ -8,7 +8,7 @@ use std::time::Duration;
 use corering_acl::{DefaultChannels, PasswordHash};
 use corering_engine::options::SHARDS_MAX;
 use corering_engine::runtime::cgroup;
-use corering_engine::{Compression, Durability, EvictionPolicy, Options, VALUE_LEN_MAX};
+use corering_engine::{Compression, Durability, EncryptionKey, EvictionPolicy, Options, VALUE_LEN_MAX};
 
 use super::events::EventClasses;
 
@@ -59,6 +59,18 @@ pub struct OutputLimit {
     pub soft_seconds: u64,
 }
 
+/// How `REPLICAOF` connects to a Redis or Valkey server.
+#[derive(Clone, PartialEq, Default, Debug)]
+pub struct SourceSettings {
+    pub user: String,
+    pub password: String,
+    pub uses_tls: bool,
+    pub ca_file: Option<PathBuf>,
+    pub cert_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
+    pub skips_unsupported: bool,
+}
+
 #[derive(Clone, PartialEq, Debug)]
 pub struct Settings {
     pub dir: PathBuf,
@@ -67,6 +79,8 @@ pub struct Settings {
     pub port_file: Option<PathBuf>,
     /// Address of the Prometheus endpoint.
     pub metrics: Option<SocketAddr>,
+    /// Address of the web console.
+    pub console: Option<SocketAddr>,
     pub tls: TlsMode,
     pub tls_cert_file: Option<PathBuf>,
     pub tls_key_file: Option<PathBuf>,
@@ -90,11 +104,17 @@ pub struct Settings {
     /// Bytes of log retained per shard for watches, beyond what recovery needs.
     pub history_bytes: u64,
     pub compression: Compression,
+    pub encryption_key_file: Option<PathBuf>,
+    /// Set by [`Settings::load_encryption_key`].
+    pub encryption_key: Option<EncryptionKey>,
     /// Directory of the log archive, which also receives every commit.
     pub keep_log: Option<PathBuf>,
     /// Directory where SAVE and BGSAVE write a backup; `None`: they write a checkpoint.
     pub save_to: Option<PathBuf>,
     pub inbox_len: u32,
+    pub source: SourceSettings,
+    /// An exported RDB file is for Valkey, if no format suits both Redis and Valkey.
+    pub exports_for_valkey: bool,
     pub pin_threads: bool,
     /// Connections may migrate between threads.
     pub move_connections: bool,
@@ -180,6 +200,7 @@ impl Default for Settings {
             port: 6380,
             port_file: None,
             metrics: None,
+            console: None,
             tls: TlsMode::No,
             tls_cert_file: None,
             tls_key_file: None,
@@ -196,9 +217,13 @@ impl Default for Settings {
             segment_bytes: engine.segment_bytes,
             history_bytes: engine.history_bytes,
             compression: engine.compression,
+            encryption_key_file: None,
+            encryption_key: None,
             keep_log: None,
             save_to: None,
             inbox_len: engine.inbox_len,
+            source: SourceSettings::default(),
+            exports_for_valkey: false,
             pin_threads: engine.pin_threads,
             move_connections: true,
             log_level: LogLevel::Info,
@@ -261,6 +286,7 @@ impl Settings {
             segment_bytes: self.segment_bytes,
             history_bytes: self.history_bytes,
             compression: self.compression,
+            encryption_key: self.encryption_key.clone(),
             keep_log: self.keep_log.clone(),
             inbox_len: self.inbox_len,
             pin_threads: self.pin_threads,
