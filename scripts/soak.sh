@@ -90,6 +90,7 @@ soak_seeds() {
         say "seeds from $first"
         make sim SEEDS="$first..$((first + 5000))"
         SIM_SEEDS="$first..$((first + 50))" bash scripts/cargo.sh test corering-engine --test sim --test anchor
+        SIM_SEEDS="$first..$((first + 50))" bash scripts/cargo.sh test corering-groups --lib --test anchor
         PROPTEST_RNG_SEED=$first bash scripts/cargo.sh test all --lib
         make fuzz SECONDS=10
         CORERING_TEST_TAKE_OVERS=100 CORERING_TEST_CRASH_ROUNDS=30 CORERING_TEST_HISTORY_ROUNDS=30 CORERING_TEST_MESSAGES=1000000 \

@@ -3,12 +3,10 @@
 //! finished before any capture.
 //!
 //! Guards: an attempt counts only if its leaders have each slot once, and each has captured within
-//! its pause and while it led (law 27).
+//! its pause, without a prepared transaction and while it led (law 27).
 //! Crash leaves: the backups of some groups, without that of the root group. A restore refuses them.
 
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use corering_engine::backup::GroupCapture;
 use corering_engine::runtime::Executor;
@@ -23,14 +21,12 @@ use crate::tasks::join_all;
 use crate::{CallError, GroupId, Groups, Leader};
 
 const ATTEMPTS_MAX: usize = 10;
-const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
 /// In failover timeouts: how long a capture waits for the order to write it.
 const CAPTURE_TIMEOUT: u64 = 10;
 
 #[derive(Default)]
 pub(crate) struct Barrier {
-    /// By the monotonic clock. Zero: not paused.
-    paused_until_ns: AtomicU64,
     /// The latest attempt.
     state: Mutex<(u64, BackupState)>,
 }
@@ -49,25 +45,9 @@ enum BackupState {
 }
 
 impl Leader {
-    pub(crate) fn now_ns(&self) -> u64 {
-        self.client.clock().monotonic_ns()
-    }
-
-    fn is_paused(&self) -> bool {
-        let until_ns = self.barrier.paused_until_ns.load(Ordering::SeqCst);
-        until_ns > 0 && self.now_ns() < until_ns
-    }
-
-    pub(crate) async fn await_end_of_pause(&self, executor: &dyn Executor) {
-        while self.is_paused() {
-            executor.sleep(PAUSE_POLL_INTERVAL).await;
-        }
-    }
-
     pub(crate) fn is_backing_up(&self) -> bool {
         match &self.barrier.state.lock().1 {
-            BackupState::Idle | BackupState::Written(_) => false,
-            BackupState::Paused => self.is_paused(),
+            BackupState::Idle | BackupState::Paused | BackupState::Written(_) => false,
             BackupState::Captured { .. } => true,
             BackupState::Writing(report) => !report.is_ready(),
         }
@@ -81,15 +61,16 @@ impl Leader {
         }
     }
 
-    pub(crate) fn pause(&self, attempt: u64, failover_ns: u64) -> CallResult<SlotRange> {
-        let mut state = self.barrier.state.lock();
-        if state.0 != attempt {
-            if matches!(&state.1, BackupState::Writing(report) if !report.is_ready()) {
+    pub(crate) async fn pause(&self, attempt: u64, failover_ns: u64, executor: &dyn Executor) -> CallResult<SlotRange> {
+        match &mut *self.barrier.state.lock() {
+            // A duplicate must not renew a pause that has timed out.
+            (current, _) if *current == attempt => return Err(CallError::Unavailable),
+            (_, BackupState::Writing(report)) if !report.is_ready() => {
                 return Err(CallError::Failed("another backup is being written".to_owned()));
             }
-            *state = (attempt, BackupState::Paused);
-            self.barrier.paused_until_ns.store(self.now_ns() + failover_ns / 2, Ordering::SeqCst);
+            state => *state = (attempt, BackupState::Paused),
         }
+        self.hold(attempt, failover_ns / 2, executor).await?;
         self.client.slots().ok_or(CallError::Unavailable)
     }
 
@@ -99,10 +80,10 @@ impl Leader {
         match &mut *self.barrier.state.lock() {
             (current, BackupState::Captured { .. }) if *current == attempt => Ok(()),
             (current, state @ BackupState::Paused)
-                if *current == attempt && (self.is_paused() || planted(Canary::CountLapsedPause)) =>
+                if *current == attempt && (self.is_held_by(attempt) || planted(Canary::CountLapsedPause)) =>
             {
                 *state = BackupState::Captured { capture, at_ns: self.now_ns() };
-                self.barrier.paused_until_ns.store(0, Ordering::SeqCst);
+                self.release(attempt);
                 Ok(())
             }
             _ => Err(CallError::Unavailable),
@@ -138,7 +119,7 @@ impl Groups {
         let mut captured = Err(CallError::Unavailable);
         for _ in 0..ATTEMPTS_MAX {
             captured = self.capture_all(executor).await;
-            if captured != Err(CallError::Unavailable) {
+            if !matches!(captured, Err(CallError::Unavailable | CallError::Conflict)) {
                 break;
             }
             // Failed attempts hold clients back for about a tenth of the time.

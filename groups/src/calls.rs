@@ -11,10 +11,11 @@ use corering_engine::pending::{Completer, pending};
 use corering_engine::runtime::Executor;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::wire::Wire;
+use futures_lite::future::or;
 use parking_lot::Mutex;
 
 use crate::frames::{Call, Message};
-use crate::tasks::timeout;
+
 use crate::{GroupId, Groups};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -22,12 +23,15 @@ pub enum CallError {
     /// No leader has answered, or it cannot do this now. The call may have had its effect.
     Unavailable,
     Failed(String),
+    /// Another transaction was in the way, or the draft is gone.
+    Conflict,
 }
 
 impl From<Error> for CallError {
     fn from(error: Error) -> CallError {
         match error {
             Error::Closed | Error::Poisoned(_) => CallError::Unavailable,
+            error if error.is_lost_race() => CallError::Conflict,
             error => CallError::Failed(error.to_string()),
         }
     }
@@ -38,11 +42,12 @@ impl fmt::Display for CallError {
         match self {
             CallError::Unavailable => f.write_str("a group has no leader that answers"),
             CallError::Failed(reason) => f.write_str(reason),
+            CallError::Conflict => f.write_str("transactions keep a group busy"),
         }
     }
 }
 
-pub(crate) type CallResult<T = Vec<u8>> = Result<T, CallError>;
+pub type CallResult<T = Vec<u8>> = Result<T, CallError>;
 
 pub(crate) struct IncomingCall {
     pub from: NodeId,
@@ -79,19 +84,26 @@ impl Drop for Waiting<'_> {
 }
 
 impl Groups {
-    /// Sends a call once, and waits for at most a failover timeout.
+    /// Sends a call once, and waits until the leader changes, for at most three failover timeouts.
     pub(crate) async fn call<T: for<'a> Wire<'a>>(
         &self,
         executor: &dyn Executor,
         group: GroupId,
         call: Call,
     ) -> CallResult<T> {
-        let (leader, _) = self.leader_of(group).ok_or(CallError::Unavailable)?;
+        let (leader, term) = self.leader_of(group).ok_or(CallError::Unavailable)?;
         let (id, (completer, reply)) = (self.calls.next_id.fetch_add(1, Ordering::Relaxed), pending(None));
         self.calls.waiting.lock().insert(id, completer);
         let _waiting = Waiting(&self.calls, id);
         self.send(leader, Message::Call { id, group, call });
-        let bytes = timeout(executor, self.config.raft.failover, reply).await.ok_or(CallError::Unavailable)???;
+        let lost = async {
+            let deadline_ns = self.now_ns() + 3 * self.failover_ns();
+            while self.leader_of(group) == Some((leader, term)) && self.now_ns() < deadline_ns {
+                executor.sleep(self.tick()).await;
+            }
+            Err(Error::Closed)
+        };
+        let bytes = or(reply, lost).await??;
         T::from_wire(&bytes).ok_or_else(|| CallError::Failed(format!("node {leader} sent a malformed reply")))
     }
 

@@ -10,6 +10,14 @@ pub enum Canary {
     EndGuestsOnSilence,
     /// Law 27: a capture counts although its pause has timed out.
     CountLapsedPause,
+    /// Laws 18 and 27: splits and backups do not wait until the prepared transactions are resolved.
+    IgnorePrepared,
+    /// Law 23: a transaction without a decision counts as aborted while it is still running.
+    AbortWhileRunning,
+    /// Law 24: the decision is deleted although a participant has not answered.
+    ForgetDecisionEarly,
+    /// Law 25: a transaction that only reads does not check its reads.
+    SkipValidation,
 }
 
 #[cfg(not(test))]

@@ -18,7 +18,7 @@ use corering_engine::wire::Wire;
 use corering_engine::{SessionId, SessionKey, wire_enums};
 
 use crate::report::NodeReport;
-use crate::{CallError, GroupId};
+use crate::{CallError, GroupId, TxnId};
 
 const OF_GROUP: u8 = 0x90;
 const MESSAGE: u8 = 0x91;
@@ -50,7 +50,7 @@ pub enum Message {
     Notice(Vec<u8>),
 }
 
-/// A request to a group's leader. Each may be repeated.
+/// A request to a group's leader. A duplicate does no harm.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Call {
     /// Whether the removal of this replica is committed.
@@ -70,6 +70,23 @@ pub enum Call {
         attempt: u64,
         dir: String,
     },
+    /// A step of a transaction at a participant.
+    Txn {
+        id: TxnId,
+        step: TxnStep,
+    },
+    /// To the coordinator's group: whether it has committed. `None` while it is running.
+    Outcome(TxnId),
+}
+
+/// `token` names the state of the draft. It is zero before the first command.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum TxnStep {
+    Reserve,
+    Run { token: u64, command: Vec<u8> },
+    Validate { token: u64 },
+    Prepare { token: u64 },
+    Resolve { commits: bool },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -88,9 +105,14 @@ wire_enums! {
     Call {
         0 => IsRemoved(replica), 1 => Snapshot(stream), 2 => Sessions { wanted, guests },
         3 => Flush, 4 => Pause(attempt), 5 => Capture(attempt), 6 => WriteBackup { attempt, dir },
+        7 => Txn { id, step }, 8 => Outcome(id),
     }
     StreamEvent { 0 => Chunk { number, bytes }, 1 => Taken(count), 2 => Closed }
-    CallError { 0 => Unavailable, 1 => Failed(reason) }
+    TxnStep {
+        0 => Reserve, 1 => Run { token, command }, 2 => Validate { token }, 3 => Prepare { token },
+        4 => Resolve { commits },
+    }
+    CallError { 0 => Unavailable, 1 => Failed(reason), 2 => Conflict }
 }
 
 impl Frame<'_> {

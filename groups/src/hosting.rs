@@ -210,7 +210,7 @@ impl Groups {
                         self.update_hosted(group, |hosted| (hosted.slots, hosted.transfer) = (slots, None));
                         return Ok(true);
                     }
-                    Err(CallError::Unavailable) => {}
+                    Err(CallError::Unavailable | CallError::Conflict) => {}
                     Err(CallError::Failed(error)) => {
                         tracing::warn!(%group, %error, "cannot receive the snapshot of a group; trying again");
                         pause = self.config.raft.failover;

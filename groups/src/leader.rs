@@ -4,8 +4,8 @@
 //! child has committed an entry, because they may not have created theirs yet (law 20).
 
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 
 use corering_engine::event::Event;
 use corering_engine::mailbox::Mailbox;
@@ -22,9 +22,12 @@ use futures_lite::future::or;
 use crate::backup::Barrier;
 use crate::calls::{CallResult, IncomingCall};
 use crate::canary::{Canary, planted};
+use crate::coordinator::Coordinator;
 use crate::frames::{Call, Message};
+use crate::gate::{Gate, NOBODY};
 use crate::guests::{self, GuestRequests};
 use crate::members::{Step, next_step, without_strays};
+use crate::participant::{Drafts, Participant};
 use crate::report::Order;
 use crate::tasks::run_each;
 use crate::{CallError, GroupId, Groups, LocalReplica};
@@ -42,6 +45,10 @@ pub struct Leader {
     pub(crate) calls: Mailbox<IncomingCall>,
     pub(crate) guests: GuestRequests,
     pub(crate) barrier: Barrier,
+    pub(crate) gate: Gate,
+    pub(crate) coordinator: Coordinator,
+    /// [`Environment::start_serving`](crate::Environment::start_serving) sets it for a data group.
+    pub participant: OnceLock<Box<dyn Participant>>,
     grow: Event,
 }
 
@@ -55,7 +62,7 @@ pub(crate) enum Resignation {
 
 impl Leader {
     pub(crate) fn new(local: &LocalReplica, term: Term, engine: Engine) -> Leader {
-        let (calls, guests, barrier, grow) = Default::default();
+        let (calls, guests, barrier, gate, coordinator, participant, grow) = Default::default();
         Leader {
             group: local.group,
             term,
@@ -65,13 +72,16 @@ impl Leader {
             calls,
             guests,
             barrier,
+            gate,
+            coordinator,
+            participant,
             grow,
         }
     }
 
     /// Resolves when the requests that arrived before this call may run. Replaces [`Client::let_in`].
     pub async fn admit(&self, executor: &dyn Executor) -> Result<()> {
-        self.await_end_of_pause(executor).await;
+        self.await_open(NOBODY, executor).await;
         self.client.let_in().await
     }
 
@@ -90,6 +100,9 @@ impl Groups {
         if self.root.raft.feature_level() < FeatureLevel::GROUPS {
             return Err("all nodes must run a release that supports groups");
         }
+        if self.root.leader().is_some_and(|leader| leader.client.has_intents()) {
+            return Err("all prepared transactions must be committed or rolled back first");
+        }
         self.root.leader().inspect(|leader| leader.grow.set());
         Ok(())
     }
@@ -103,8 +116,9 @@ impl Groups {
 
     /// Returns when the engine is idle and must be closed.
     pub(crate) async fn run_duties(&self, leader: &Arc<Leader>, executor: &Rc<dyn Executor>) -> Resignation {
+        let drafts = &Drafts::default();
         let calls = run_each(async || {
-            Box::pin(self.answer(leader, leader.calls.receive().await, executor)) as LocalFuture<'_, ()>
+            Box::pin(self.answer(leader, drafts, leader.calls.receive().await, executor)) as LocalFuture<'_, ()>
         });
         let orders = async {
             let resignation = if leader.group.is_root() {
@@ -115,9 +129,15 @@ impl Groups {
             self.env.drain(leader, &**executor).await;
             // Writes below `sync` were acknowledged by this node alone. On failure it is deposed.
             let _ = leader.client.sync().await;
-            resignation
+            // Before a cluster grows, a client may have prepared a transaction in the last moment.
+            let is_blocked = leader.group.is_root() && leader.client.has_intents();
+            if is_blocked { Resignation::Transfer(None) } else { resignation }
         };
-        or(orders, or(calls, self.keep_guests(leader, &**executor))).await
+        if leader.client.slots().is_none() {
+            return or(orders, calls).await;
+        }
+        let transactions = or(self.finish_transactions(leader, &**executor), self.recover(leader, drafts, &**executor));
+        or(or(orders, calls), or(transactions, self.keep_guests(leader, &**executor))).await
     }
 
     /// Whether a member responds, and has what was committed a moment ago.
@@ -175,7 +195,12 @@ impl Groups {
                 && let Some(halves) = slots.halves().filter(|_| leader.client.slots() == Some(slots))
                 && self.prepare_split(leader, executor).await
             {
-                return Resignation::Split(halves);
+                leader.gate.refuses_prepares.store(true, Ordering::SeqCst);
+                if leader.await_resolves(self.failover_ns(), executor).await.is_ok() {
+                    return Resignation::Split(halves);
+                }
+                leader.gate.refuses_prepares.store(false, Ordering::SeqCst);
+                executor.sleep(2 * self.config.raft.failover).await;
             }
             let cleaned = without_strays(&status.members, order, self.config.replicas);
             stray_ticks = if cleaned.is_some() { stray_ticks + 1 } else { 0 };
@@ -195,6 +220,7 @@ impl Groups {
     async fn answer(
         &self,
         leader: &Leader,
+        drafts: &Drafts,
         IncomingCall { from, id, call }: IncomingCall,
         executor: &Rc<dyn Executor>,
     ) {
@@ -207,7 +233,9 @@ impl Groups {
             Call::Snapshot(stream) => return self.send_snapshot(leader, from, stream, reply, executor).await,
             Call::Sessions { wanted, guests } => encoded(guests::look_up(&leader.client, &wanted, &guests).await),
             Call::Flush => encoded(leader.client.flush_memtables().await.map_err(CallError::from)),
-            Call::Pause(attempt) => encoded(leader.pause(attempt, self.failover_ns())),
+            Call::Pause(attempt) => encoded(leader.pause(attempt, self.failover_ns(), &**executor).await),
+            Call::Txn { id, step } => self.participate(leader, drafts, id, step, &**executor).await,
+            Call::Outcome(id) => encoded(leader.outcome(id).await),
             Call::Capture(attempt) => encoded(leader.capture(attempt).await),
             Call::WriteBackup { attempt, dir } => encoded(leader.write_backup(attempt, &dir)),
         });

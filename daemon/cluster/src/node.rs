@@ -151,7 +151,8 @@ impl Node {
         let links = Arc::new(PeerLinks::new(Arc::clone(&peer_directory) as Arc<dyn Dial>, may_overtake));
         let machine = Arc::new(Machine::new(&dir, false)?);
         let host = dir.unlock(Arc::clone(&machine) as Arc<dyn Host>)?;
-        let keyring = read_keyring(&host.fs())?;
+        let fs = host.fs();
+        let keyring = read_keyring(&fs)?;
         let (signals, (sender, receiver), (end, ended)) =
             (Arc::<NodeSignals>::default(), mpsc::sync_channel(1), mpsc::channel());
         let voter_policy = VoterPolicy { voters: voter_count.into(), may_vote };
@@ -168,7 +169,7 @@ impl Node {
             signals: Arc::clone(&signals),
         };
         let chaos = Arc::new(Chaos::new(allows_chaos));
-        let environment = Arc::new(NodeEnvironment::new(host.fs(), own_control.clone(), Arc::clone(&chaos)));
+        let environment = Arc::new(NodeEnvironment::new(fs, own_control.clone(), Arc::clone(&chaos)));
         let (thread_environment, directory) = (Arc::clone(&environment), Arc::clone(&peer_directory));
         let (thread_links, thread_chaos) = (Arc::clone(&links), Arc::clone(&chaos));
         let thread = machine.start_thread("corering-group", move |executor| {

@@ -11,6 +11,8 @@
 //! set and writes the draft. After a command over all keys, any later change by any client is a
 //! conflict.
 
+mod two_phase;
+
 use std::sync::Arc;
 
 use corering_engine::shard::tx::check_sizes;
@@ -45,6 +47,7 @@ pub struct ScriptAttempt {
     /// Any error discards all writes, even those before it.
     pub is_all_or_nothing: bool,
     is_aborted: bool,
+    decision: Option<two_phase::WriteDecision>,
 }
 
 /// The result of one command of a script.
@@ -178,7 +181,15 @@ impl CommandContext {
         result: impl FnOnce(ReceiptOrder) -> Vec<u8>,
     ) -> Result<bool, CommandError> {
         let ScriptAttempt {
-            mut shards, guards, watched, full_scan_ts, mut draft, mut notifications, publishes, ..
+            mut shards,
+            guards,
+            watched,
+            full_scan_ts,
+            mut draft,
+            mut notifications,
+            publishes,
+            decision,
+            ..
         } = attempt;
         let order = self.receipt.map(|order| ReceiptOrder { is_required: order.is_required || publishes, ..order });
         let receipt = order.map(|order| (order, result(order)));
@@ -200,6 +211,8 @@ impl CommandContext {
             .filter_map(Notification::as_ready_key)
             .map(|(keyspace, key)| (keyspace, key.into()))
             .collect();
+        let mut options = self.write_options(Expiry::NEVER);
+        options.durability = decision.as_ref().map(|_| corering_engine::Durability::Sync).or(options.durability);
         let program = move |tx: &mut Tx<'_>| {
             for watched in &watched {
                 if watched.has_changed(tx)? {
@@ -214,6 +227,7 @@ impl CommandContext {
                 }
             }
             tx.resume_open(&mut draft);
+            decision.iter().try_for_each(|write| write(tx))?;
             if let Some((order, result)) = &receipt {
                 order.store(tx, || result.clone());
             }
@@ -225,7 +239,6 @@ impl CommandContext {
             .blocked_clients
             .extra_keys_across(notifications.iter().filter_map(Notification::as_ready_key));
         shards.extend(extra_keys.iter().map(|key| self.client().shard_of(key)));
-        let options = self.write_options(Expiry::NEVER);
         let result = self.client().run_over(Keys::On(&shards), guards, options, program).await?;
         let Some(mut outbox) = result else { return Ok(false) };
         outbox.prepend(&mut notifications);
@@ -234,7 +247,8 @@ impl CommandContext {
     }
 }
 
-fn value_of(response: Response) -> AttemptResult {
+/// Converts a response that was encoded for a script.
+pub fn value_of(response: Response) -> AttemptResult {
     match response {
         Response::Ok => AttemptResult::Done(Value::Simple(b"OK".to_vec())),
         Response::Null => AttemptResult::Done(Value::Null),

@@ -25,6 +25,7 @@ pub mod script;
 pub mod script_scheduler;
 mod secrets;
 mod services;
+pub mod spanning;
 pub mod spec;
 pub mod table;
 pub mod transfer;

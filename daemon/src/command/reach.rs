@@ -26,6 +26,8 @@ pub const UNSUPPORTED: CommandError =
 /// The slots of a command's keys. A group has them all if it has both ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Span {
+    /// That of the first key. Its group coordinates.
+    pub first: u16,
     pub lowest: u16,
     pub highest: u16,
 }
@@ -51,7 +53,7 @@ pub enum Reach {
 impl Reach {
     fn of_key(key: &[u8]) -> Reach {
         let slot = slot_of(key);
-        Reach::Keys(Span { lowest: slot, highest: slot })
+        Reach::Keys(Span { first: slot, lowest: slot, highest: slot })
     }
 
     /// The reach of both in one atomic operation.
@@ -62,9 +64,11 @@ impl Reach {
             }
             (Reach::AnyKey, _) | (_, Reach::AnyKey) => Reach::AnyKey,
             (Reach::Keyless, only) | (only, Reach::Keyless) => only,
-            (Reach::Keys(one), Reach::Keys(other)) => {
-                Reach::Keys(Span { lowest: one.lowest.min(other.lowest), highest: one.highest.max(other.highest) })
-            }
+            (Reach::Keys(one), Reach::Keys(other)) => Reach::Keys(Span {
+                lowest: one.lowest.min(other.lowest),
+                highest: one.highest.max(other.highest),
+                ..one
+            }),
         }
     }
 
@@ -78,6 +82,9 @@ impl Reach {
             // The engine picks a number that puts the key into the prefix's group.
             "key.seq" => return Reach::of_key(request.arg(1)),
             "read" => return unwrap_read(request).map_or(Reach::Keyless, |(_, entry, inner)| Reach::of(entry, inner)),
+            // The root group coordinates these.
+            "tx.begin" | "tx.get" | "tx.getforupdate" | "tx.set" | "tx.del" | "tx.guard" | "tx.commit"
+            | "tx.rollback" | "tx.fate" => return Reach::Keyless,
             _ if name.starts_with("tx.") || name.starts_with("debug") => return Reach::Unsupported,
             _ => {}
         }
@@ -105,7 +112,22 @@ impl Reach {
         if needs_root && reach != Reach::Keyless { Reach::Unsupported } else { reach }
     }
 
-    /// Whether a group with these slots may run it.
+    /// The part that a leader must own in order to coordinate the request.
+    pub fn of_coordinator(self, request: Request<'_>) -> Reach {
+        let may_span = |entry: &CommandEntry| {
+            entry.command.handler.key_handler().is_some() || runs_script(entry) || entry.full_name == "exec"
+        };
+        match self {
+            Reach::Keys(Span { first, lowest, highest })
+                if lowest < highest && table::find_for_request(request).is_some_and(may_span) =>
+            {
+                Reach::Keys(Span { first, lowest: first, highest: first })
+            }
+            reach => reach,
+        }
+    }
+
+    /// Whether a group with these slots can run it alone.
     pub fn fits(self, slots: SlotRange) -> bool {
         match self {
             Reach::Keyless => true,
@@ -118,10 +140,10 @@ impl Reach {
 
 /// A script may use keys that it has not declared.
 pub fn admit_to_script(client: &Client, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
-    let Some(slots) = client.slots() else { return Ok(()) };
-    match Reach::of(entry, request) {
+    match client.slots().map_or(Reach::Keyless, |_| Reach::of(entry, request)) {
         Reach::EachGroup | Reach::Unsupported => Err(UNSUPPORTED),
-        reach => reach.fits(slots).then_some(()).ok_or(CROSS_SLOT),
+        Reach::AnyKey => Err(CROSS_SLOT),
+        Reach::Keyless | Reach::Keys(_) => Ok(()),
     }
 }
 

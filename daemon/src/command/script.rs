@@ -22,6 +22,7 @@ use corering_types::args::integer;
 use super::admit::{Origin, admit};
 use super::permissions;
 use super::script_scheduler::ScriptScheduler;
+use super::spanning;
 use super::table::CommandEntry;
 use super::{cache_rules, functions, run, services, table};
 use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
@@ -369,6 +370,17 @@ pub(super) async fn execute(session: &mut Session, request: Request<'_>, prepare
     if let SourceKind::Function(name) = &prepared.kind {
         scheduler.function = Some((name.clone(), OwnedRequest::new(request)));
     }
+    if session.client().slots().is_some() {
+        let body = async |session: &mut Session, attempt: &mut ScriptAttempt, scheduler: &mut ScriptScheduler| {
+            prepared.run(session, request, attempt, scheduler).await
+        };
+        let reply = Box::pin(spanning::commit(session, &mut scheduler, &[], body, |reply, _| storable(reply).to_vec()))
+            .await?
+            .unwrap_or_default();
+        error_in(&reply).map_or(Ok(()), Err)?;
+        session.reply().raw(&reply);
+        return Ok(());
+    }
     for _ in 0..ATTEMPTS_MAX {
         let mut attempt = ScriptAttempt::default();
         let reply = match prepared.run(session, request, &mut attempt, &mut scheduler).await {
@@ -439,6 +451,14 @@ async fn call_command(
         let audience = if entry.command.name == "publish" { Audience::All } else { Audience::Shard };
         let receivers = attempt.publish(session.ctx(), audience, request.arg(1), request.arg(2));
         return Ok(AttemptResult::Done(Value::Integer(receivers as i64)));
+    }
+    if let Some(spanning) = &mut scheduler.spanning
+        && spanning.takes(entry, request)
+    {
+        let ctx = corering_exec::context::CommandContext { is_script: true, ..session.ctx().clone() };
+        let response = Box::pin(spanning.run(&ctx, attempt, request)).await;
+        scheduler.wrote |= entry.command.flags.has(Flags::WRITE);
+        return Ok(response.map_or_else(AttemptResult::Failed, corering_exec::attempt::value_of));
     }
     // A command on keys is only prepared here, and does not run yet.
     session.executor.ctx.is_script = true;

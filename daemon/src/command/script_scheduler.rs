@@ -27,6 +27,8 @@ pub struct ScriptScheduler {
     last_yield_ms: u64,
     conflicts: u32,
     pub wrote: bool,
+    /// In a cluster with several groups: the current attempt's part in the other groups.
+    pub spanning: Option<super::spanning::Spanning>,
     /// The name of the running function, and the request that called it.
     pub function: Option<(Vec<u8>, OwnedRequest)>,
     /// Set once the script has outlasted one time slice or runs exclusively.
@@ -36,7 +38,15 @@ pub struct ScriptScheduler {
 impl ScriptScheduler {
     pub fn start(session: &Session) -> ScriptScheduler {
         let now = session.monotonic_ms();
-        ScriptScheduler { started_ms: now, last_yield_ms: now, conflicts: 0, wrote: false, function: None, run: None }
+        ScriptScheduler {
+            started_ms: now,
+            last_yield_ms: now,
+            conflicts: 0,
+            wrote: false,
+            spanning: None,
+            function: None,
+            run: None,
+        }
     }
 
     /// Yields if the time slice is used up. An error means that the script must be aborted.

@@ -103,6 +103,8 @@ pub struct InteractiveTx {
     transaction: Transaction,
     pub isolation: &'static str,
     pub read_only: bool,
+    /// Its drafts, in a cluster with several groups. Dropping them resolves them.
+    pub spanning: Option<Box<dyn std::any::Any>>,
     registration: Option<Registration>,
     /// The notifications to publish after the commit.
     notifications: Vec<Notification>,
@@ -267,6 +269,7 @@ impl Transactions {
             registration,
             notifications,
             call_notifications: Vec::new(),
+            spanning: None,
             savepoints,
         });
         Ok(id)
@@ -311,6 +314,7 @@ impl Transactions {
             return;
         }
         (interactive.registration, interactive.notifications, interactive.savepoints) = (None, Vec::new(), Vec::new());
+        interactive.spanning = None;
         if lists.ended.len() >= ENDED_MAX {
             lists.ended.pop_front();
         }

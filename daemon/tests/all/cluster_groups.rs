@@ -9,7 +9,7 @@ use corering_resp::Value;
 use crate::common::cluster::Cluster;
 use crate::common::{Client, Server, SetOnDrop, corering, until};
 
-const FLAGS: &[&str] = &["--groups-per-node", "1", "--segment-bytes", "1mb"];
+const FLAGS: &[&str] = &["--groups-per-node", "1", "--segment-bytes", "1mb", "--failover", "1500"];
 /// One for each quarter of the slots, in order.
 const TAGS: [&str; 4] = ["b", "c", "d", "a"];
 
@@ -140,6 +140,17 @@ fn each_write_happens_once_while_a_cluster_grows_loses_a_node_and_shrinks() {
                 for count in (1..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
                     client.send_raw(pipeline.as_bytes()).unwrap();
                     assert_eq!(TAGS.map(|_| text(&client.reply().unwrap())), TAGS.map(|_| format!("{count}")));
+                    for command in [
+                        "MULTI".to_owned(),
+                        format!("INCR {}", TAGS[count % 4]),
+                        format!("DECR {}", TAGS[(count + 1) % 4]),
+                        "EXEC".to_owned(),
+                    ] {
+                        let reply = client.cmd(&command);
+                        assert!(!reply.is_error(), "{command}: {}", text(&reply));
+                    }
+                    let balances = text(&client.cmd("MGET a b c d")).replace("Null", "0");
+                    assert_eq!(balances.split(' ').map(|it| it.parse::<i64>().expect(&balances)).sum::<i64>(), 0);
                     std::thread::sleep(Duration::from_millis(20));
                 }
             });
@@ -157,4 +168,75 @@ fn each_write_happens_once_while_a_cluster_grows_loses_a_node_and_shrinks() {
         admin(&cluster, &["remove", "3"]);
         until("the others have all replicas", || replicas(&cluster)[..3] == [5; 3]);
     });
+}
+
+/// The keys `a` to `d` are in four groups.
+#[test]
+fn commands_scripts_and_transactions_are_atomic_over_groups() {
+    let cluster = Cluster::new(FLAGS);
+    grow(&cluster);
+    let [mut client, mut other] = [0, 1].map(|node| Client::connect(cluster.port(node)));
+    expect(
+        &mut client,
+        "
+        MSET a 1 b 2 c 3 => OK
+        MGET c d a b => 3 Null 1 2
+        MSETNX d 4 a 5 => 0
+        EXISTS a a d b => 3
+        EXPIREAT c 4000000000 => 1
+        RENAME c d => OK
+        EXPIRETIME d => 4000000000
+        RENAME c d => ERR no such key
+        RPUSH c x y => 2
+        LMOVE c a LEFT RIGHT => WRONGTYPE…
+        RPOPLPUSH c {a}list => y
+        LMPOP 2 {b}none c LEFT => c x
+        SADD {a}set 1 2 => 2
+        SADD {b}set 2 3 => 2
+        SUNIONSTORE {c}set {a}set {b}set => 3
+        SCARD {c}set => 3
+        EVAL return{redis.call('incr','a'),redis.call('mget','a','b')} 0 => 2 2 2
+        WATCH a b => OK
+        MULTI => OK
+        INCR a => QUEUED
+        DECR b => QUEUED
+        EXEC => 3 1
+        WATCH a b => OK
+        INCR b => 2
+        MULTI => OK
+        INCR a => QUEUED
+        EXEC => Null
+        BLPOP {a}none {b}none 0.1 => Null",
+    );
+    for (pop, push) in
+        [(&["BLPOP", "{a}none", "c", "0"][..], "RPUSH c y"), (&["BLPOP", "c", "0"], "LMOVE {a}list c LEFT LEFT")]
+    {
+        other.send(pop).unwrap();
+        until("the pop blocks", || Client::connect(cluster.port(1)).text("INFO clients").contains("blocked_clients:1"));
+        client.cmd(push);
+        assert_eq!(text(&other.reply().unwrap()), "c y");
+    }
+    client.cmd("SESSION.OPEN TTL 600000");
+    let token = text(&client.cmd("LOCK.ACQUIRE c").as_array().unwrap()[0]);
+    let [first, second] = [(); 2].map(|()| client.text("TX.BEGIN"));
+    expect(
+        &mut client,
+        &format!(
+            "
+        GUARD c {token} SET a 7 => OK
+        GUARD c 1 SET a 8 => FENCED…
+        TX.GET {first} a => 7
+        TX.GET {second} a => 7
+        TX.SET {first} a 9 => OK
+        TX.DEL {first} b d => 2
+        TX.SET {second} b 5 => OK
+        MGET a b => 7 2"
+        ),
+    );
+    let version = client.integer(&format!("TX.COMMIT {first}"));
+    expect(
+        &mut client,
+        &format!("TX.COMMIT {second} => CONFLICT…\nTX.FATE {first} => {version}\nMGET a b d => 9 Null Null"),
+    );
+    assert!(!client.cmd(&format!("TX.BEGIN AGAIN {second}")).is_error());
 }

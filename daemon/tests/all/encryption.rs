@@ -169,3 +169,22 @@ fn a_node_with_a_key_cannot_join_a_plain_cluster() {
     assert_refused(cluster.try_start(1, &[FLAG, &key, "--join", &invitation]), "the cluster is not encrypted");
     assert!(leaks(cluster.dir(0)).contains("node-0/node"));
 }
+
+#[test]
+fn groups_and_their_backup_store_no_plaintext() {
+    let home = tempfile::tempdir().unwrap();
+    let (key, mut cluster) = (new_key(home.path(), "some.key"), Cluster::unstarted(&["--groups-per-node", "1"]));
+    let [backup, restored] = ["backup", "restored"].map(|name| text(&home.path().join(name)));
+    cluster.start(0, &[FLAG, &key]);
+    write(&mut Client::connect(cluster.port(0)), 0);
+    let invitation = cluster.invitation("start");
+    cluster.run(&["cluster", "grow"]).unwrap();
+    cluster.start(1, &[FLAG, &key, "--join", &invitation]);
+    until("the new node has both groups", || cluster.dir(1).join("groups/08192/member").exists());
+    write(&mut Client::connect(cluster.port(1)), 1);
+    cluster.run(&["cluster", "backup", &backup]).unwrap();
+    refuse(&["restore", &backup, &restored], "no key was given");
+    run(&["restore", &backup, &restored, FLAG, &key]);
+    assert_eq!([leaks(cluster.dir(0)), leaks(cluster.dir(1)), leaks(&backup), leaks(&restored)].concat(), "");
+    verify(&mut Server::start_in(restored.as_ref(), &[FLAG, &key]).client(), 2);
+}

@@ -36,6 +36,7 @@ use crate::backup::{is_backup, read_backup_root, restored_superblock};
 use crate::check::{lock, lock_to_read};
 use crate::encryption::{EncryptionKey, unlock_dir};
 use crate::engine::Engine;
+use crate::open::follower::partial_database_error;
 use crate::{Client, Collection, Durability, PagesOf, ScanRange, View, WriteOptions};
 
 type Key = (Keyspace, Vec<u8>);
@@ -144,6 +145,9 @@ fn copy_database(
 ) -> Result<(Target, u16)> {
     let _lock = lock(&fs)?;
     let source_db = identify_source(fs, losses)?;
+    if source_db.superblock.is_some_and(|superblock| superblock.slots.is_some()) {
+        return Err(partial_database_error(&source_db.fs));
+    }
     let target = Target::create(to, key, source_db.shards, source_db.superblock.as_ref())?;
     futures_lite::future::block_on(copy_shards(&source_db, &target, losses))?;
     let has_member_file = || source_db.fs.exists(Path::new(MEMBER_FILE)).unwrap_or(true);
@@ -165,6 +169,9 @@ fn copy_backup(
     let fs = source.fs();
     let _lock = lock_to_read(&fs)?;
     let root = read_backup_root(&fs)?;
+    if root.superblock.slots.is_some() {
+        return Err(partial_database_error(&fs));
+    }
     let shards = root.superblock.shards;
     let target = Target::create(to, key, shards, Some(&restored_superblock(&root, root.at, source)))?;
     futures_lite::future::block_on(async {

@@ -26,7 +26,8 @@ pub struct Call<T> {
 }
 
 impl<T: 'static> Call<T> {
-    pub(crate) fn new(
+    #[doc(hidden)]
+    pub fn new(
         (keyspace, key): (Keyspace, Arc<[u8]>),
         bytes: usize,
         body: impl Fn(&mut Tx<'_>) -> Result<T> + Send + Sync + 'static,

@@ -37,7 +37,8 @@ impl Environment for SimEnvironment {
         self.holders.lock().contains(&member.node.0)
     }
 
-    fn start_serving<'a>(&'a self, _: &'a Arc<Leader>, _: &'a dyn Executor) -> LocalFuture<'a, ()> {
+    fn start_serving<'a>(&'a self, leader: &'a Arc<Leader>, _: &'a dyn Executor) -> LocalFuture<'a, ()> {
+        leader.participant.get_or_init(|| Box::new(super::drafts::ListDraft::new(&leader.client)));
         Box::pin(async {})
     }
 
@@ -273,6 +274,7 @@ impl Cluster {
         loop {
             match self.try_request(key, request.clone()).await {
                 Err(Error::Closed | Error::Poisoned(_)) => self.executor.sleep(10 * MS).await,
+                Err(error) if error.is_lost_race() => self.executor.sleep(10 * MS).await,
                 result => return result,
             }
         }

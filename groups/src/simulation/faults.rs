@@ -1,4 +1,4 @@
-//! Law 18: histories stay strictly serializable while the cluster grows, splits and moves under faults.
+//! Laws 18 and 23 to 25: histories stay strictly serializable while the cluster grows, splits and moves under faults.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -10,6 +10,7 @@ use corering_proof::txn::{Action, Outcome, Txn};
 use corering_simulator::{CrashKind, Link, Phase};
 
 use super::cluster::{Cluster, KEYS, MS, with_cluster};
+use super::drafts::transact;
 use super::{Bug, Canary, EngineCanary, finds, for_each_seed};
 use crate::Config;
 
@@ -70,12 +71,34 @@ async fn append(cluster: &Cluster, history: &History, client: u32, key: u64) {
     });
 }
 
-async fn run_client(cluster: &Cluster, history: &History, client: u32) {
+/// Reads or appends to several lists.
+async fn transaction(cluster: &Rc<Cluster>, history: &History, client: u32) {
+    let (invoked, below) = (history.tick(), |bound| cluster.rng.borrow_mut().below(bound));
+    let writes = below(3) > 0;
+    let plan = Vec::from_iter(
+        (0..2 + below(4)).map(|_| (below(LISTS), (writes && below(3) > 0).then(|| history.tick() as i64))),
+    );
+    let steps =
+        plan.iter().map(|(key, value)| (list_key(*key), value.iter().flat_map(|it| it.to_le_bytes()).collect()));
+    let (outcome, lists) = match transact(cluster, steps.collect(), below(50) == 0).await {
+        Ok(Some(lists)) => (Outcome::Committed { at: history.tick() }, lists),
+        Ok(None) => (Outcome::Aborted, Vec::new()),
+        Err(_) => (Outcome::Unknown, Vec::new()),
+    };
+    let actions = plan.into_iter().enumerate().filter_map(|(at, (key, value))| match value {
+        Some(value) => Some(Action::Append { key, value }),
+        None => Some(read_action(key, lists.get(at)?)),
+    });
+    history.txns.borrow_mut().push(Txn { client, actions: actions.collect(), invoked, outcome });
+}
+
+async fn run_client(cluster: &Rc<Cluster>, history: &History, client: u32) {
     while !history.is_over.get() {
-        let [key, choice, pause] = [LISTS, 2, 60].map(|bound| cluster.rng.borrow_mut().below(bound));
+        let [key, choice, pause] = [LISTS, 6, 40].map(|bound| cluster.rng.borrow_mut().below(bound));
         match choice {
             0 => read(cluster, history, client, key).await,
-            _ => append(cluster, history, client, key).await,
+            1 => append(cluster, history, client, key).await,
+            _ => transaction(cluster, history, client).await,
         }
         cluster.executor.sleep(pause as u32 * MS).await;
     }
@@ -147,7 +170,7 @@ fn histories_are_strictly_serializable_through_splits_moves_and_faults() {
     let mut total = CheckSummary::default();
     for_each_seed(0..4, run).iter().for_each(|summary| total.add(summary));
     println!("{} splits under faults; {total}", total.histories * u64::from(GROUPS - 1));
-    assert!(total.committed > 4 * total.unknown);
+    assert!(total.committed > 4 * total.unknown && total.committed > total.aborted / 2);
 }
 
 #[test]

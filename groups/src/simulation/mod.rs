@@ -3,6 +3,8 @@
 
 mod backup;
 mod cluster;
+mod commits;
+mod drafts;
 mod faults;
 mod moves;
 mod sessions;

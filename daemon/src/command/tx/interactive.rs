@@ -176,6 +176,10 @@ fn parse_begin_options(
 ) -> Result<(TransactionOptions, &'static str), CommandError> {
     let mut options =
         TransactionOptions { durability: session.ctx().write_options(Expiry::NEVER).durability, ..Default::default() };
+    if session.client().slots().is_some() {
+        // Its commit is the decision of a commit over groups.
+        options.durability = Some(corering_engine::Durability::Sync);
+    }
     let mut isolation = "serializable";
     let mut words = request.skip(1).iter();
     while let Some(word) = words.next() {

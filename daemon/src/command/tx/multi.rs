@@ -15,7 +15,9 @@ use corering_exec::watched::WatchedKey;
 use corering_resp::{OwnedRequest, Request};
 
 use crate::command::admit::{Origin, admit};
+use crate::command::reach::Reach;
 use crate::command::services::{is_all_or_nothing, is_barrier};
+use crate::command::spanning;
 use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::command::table::{self, CommandEntry};
 use crate::command::{cache_rules, run, script, script_scheduler};
@@ -153,7 +155,14 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
             order.is_required = queued_commands(&queue).any(|(entry, _)| entry.command.flags.has(Flags::PUBSUB));
         }
         cache_rules::check_space(session, queued_commands(&queue)).map_err(|error| exec_abort(&error))?;
-        if queued_commands(&queue).any(|(entry, _)| script::runs_script(entry)) {
+        let has_scripts = queued_commands(&queue).any(|(entry, _)| script::runs_script(entry));
+        if let Some(slots) = session.client().slots()
+            && (has_scripts
+                || !Reach::of_exec(queued_commands(&queue).map(|(_, request)| request), &watched).fits(slots))
+        {
+            return Box::pin(exec_over_groups(session, &queue, &watched)).await;
+        }
+        if has_scripts {
             return exec_with_scripts(session, &queue, &watched).await;
         }
         let selected = session.keyspace();
@@ -278,6 +287,22 @@ async fn exec_with_scripts(session: &mut Session, queue: &MultiQueue, watched: &
     Err(script::TOO_MANY_CONFLICTS)
 }
 
+/// Like [`exec_with_scripts`], for keys that may be in any group.
+async fn exec_over_groups(session: &mut Session, queue: &MultiQueue, watched: &[WatchedKey]) -> CommandResult {
+    let (selected, mut scheduler) = (session.keyspace(), script_scheduler::ScriptScheduler::start(session));
+    let body = async |session: &mut Session,
+                      attempt: &mut ScriptAttempt,
+                      scheduler: &mut script_scheduler::ScriptScheduler| {
+        session.select(selected);
+        try_queued_commands(session, queue, attempt, scheduler).await
+    };
+    let results = spanning::commit(session, &mut scheduler, watched, body, |results, order| {
+        join_exec_results(results.iter().map(|it| order.encode_exec_result(it)))
+    });
+    let results = results.await.inspect_err(|_| session.select(selected))?;
+    reply_exec(session, queue, selected, results).await
+}
+
 /// Runs the commands of the atomic operation within the attempt.
 async fn try_queued_commands(
     session: &mut Session,
@@ -323,6 +348,12 @@ async fn try_queued_command(
     if script::runs_script(entry) {
         let reply = script::run_in_exec(session, entry, request, attempt, scheduler).await;
         return reply.map(|bytes| ExecResult::Replied(Response::Raw(bytes)));
+    }
+    if let Some(spanning) = &mut scheduler.spanning
+        && spanning.takes(entry, request)
+    {
+        let response = Box::pin(spanning.run(session.ctx(), attempt, request)).await;
+        return response.map(ExecResult::Replied).map_or_else(AttemptResult::Failed, AttemptResult::Done);
     }
     match run::prepare_command(session, entry, request).await {
         Err(error) => AttemptResult::Done(ExecResult::Failed(error)),

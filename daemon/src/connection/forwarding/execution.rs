@@ -103,6 +103,8 @@ pub struct Attempt {
     pub has_blocked: bool,
     /// The current command belongs to another group.
     pub is_misrouted: bool,
+    /// Set if an intent that arrives just before a write makes the attempt lost, and true once one has.
+    pub met_intent: Cell<Option<bool>>,
     /// The undelivered commands had no effect before this time.
     pub since_ms: u64,
     pub is_alone: bool,
@@ -175,6 +177,11 @@ impl Session {
         }
         // The leader may be able to read what this follower's replica cannot.
         if self.is_attempt_over() || self.shared().is_follower() && error.cause().is_some() {
+            self.attempt.mark_lost();
+        } else if self.attempt.met_intent.get().is_some()
+            && error.cause().is_some_and(corering_engine::prepared::is_intent_conflict)
+        {
+            self.attempt.met_intent.set(Some(true));
             self.attempt.mark_lost();
         } else if let Some(cause @ (Error::Poisoned(_) | Error::Closed)) = error.cause() {
             self.shared().services.report_error(cause);

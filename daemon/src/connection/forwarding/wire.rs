@@ -33,7 +33,7 @@ macro_rules! wire_struct {
         }
     };
 }
-pub(super) use wire_struct;
+pub(crate) use wire_struct;
 
 macro_rules! wire_numbers {
     ($($number:ty),*) => {$(

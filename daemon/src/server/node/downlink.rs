@@ -182,7 +182,7 @@ impl Downlink {
         while !session.is_closing() && !client.is_killed() && !self.is_ending() {
             match channel.next_frame() {
                 Some(Frame::Context(context)) if self.await_admission(channel).await => session.set_context(context),
-                Some(Frame::Batch(batch)) => self.run_batch(&mut session, channel, &batch).await,
+                Some(Frame::Batch(batch)) => self.run_batch(&mut session, channel, batch).await,
                 Some(Frame::Inherited(inherited)) => session.inherit(inherited),
                 _ => session.send_messages().await,
             }
@@ -204,13 +204,25 @@ impl Downlink {
         }
     }
 
-    async fn run_batch(&self, session: &mut Session, channel: &Channel, batch: &Batch) {
+    async fn run_batch(&self, session: &mut Session, channel: &Channel, mut batch: Batch) {
         session.refresh_settings();
         if session.info().mailbox.bytes() > 0 {
             session.send_messages().await;
         }
         self.server.count_active(session.connection());
-        let attempt = execute(session, batch).await;
+        let (started_ms, waited_ms) = (session.monotonic_ms(), batch.waited_ms);
+        let attempt = loop {
+            let context = (batch.queued.is_some() && self.leader.shared.group.is_some()).then(|| session.context());
+            match execute(session, &batch).await {
+                Some(attempt) if attempt.met_intent.get() == Some(true) => {
+                    context.into_iter().for_each(|context| session.set_context(context));
+                    (batch.answered, batch.since_ms, batch.is_retry) = (attempt.delivered, attempt.since_ms, true);
+                    self.thread.sleep(POLL_INTERVAL).await;
+                    batch.waited_ms = waited_ms + session.monotonic_ms() - started_ms;
+                }
+                attempt => break attempt,
+            }
+        };
         if attempt.as_ref().is_some_and(|attempt| attempt.is_misrouted && !attempt.is_lost()) {
             return channel.send(Kind::Misrouted, &());
         }

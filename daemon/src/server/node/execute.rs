@@ -19,6 +19,7 @@ use crate::command::lock::locks;
 use crate::command::reach::{Reach, lock_sessions};
 use crate::command::route::{Route, writes_in_steps};
 use crate::command::script;
+use crate::command::spanning;
 use crate::command::table::{self, CommandEntry, LastCommand};
 use crate::command::tx::{multi, watches};
 use crate::connection::forwarding::batch::Batch;
@@ -49,6 +50,7 @@ pub async fn execute(session: &mut Session, batch: &Batch) -> Option<Attempt> {
     (attempt.position, attempt.delivered, attempt.waited_ms) = (batch.answered, batch.answered, batch.waited_ms);
     (attempt.is_alone, attempt.is_retry, attempt.since_ms) = (batch.is_alone, batch.is_retry, batch.since_ms);
     attempt.may_have_lost_writes = batch.may_have_lost_writes;
+    attempt.met_intent.set((thread.shared.group.is_some() && batch.waited_ms < spanning::WAIT_MS_MAX).then_some(false));
     attempt.skips_messages = batch.may_have_published && !batch.is_alone;
     let reply_mode = session.swap_reply_mode(if batch.is_muted { ReplyMode::Off } else { ReplyMode::On });
     if batch.is_alone
@@ -113,11 +115,13 @@ async fn run_commands(session: &mut Session, batch: &Batch) {
             is_required: position + 1 < batch.writes_end,
             protocol: session.protocol(),
         });
-        let (earlier, mut admitted) = (outcomes.get(usize::from(position)), Ok(()));
+        let (earlier, mut admitted, mut is_spanning) = (outcomes.get(usize::from(position)), Ok(()), false);
         if let Some(slots) = session.client().slots()
             && matches!(earlier, None | Some(Outcome::NotApplied))
         {
-            if !reach_of(session, batch, position).fits(slots) {
+            let reach = full_reach(session, batch, position);
+            is_spanning = (slots.is_empty() || !reach.fits(slots)) && spanning::runs(reach, request);
+            if !reach.of_coordinator(request).fits(slots) {
                 session.attempt.is_misrouted = true;
                 return;
             }
@@ -125,6 +129,7 @@ async fn run_commands(session: &mut Session, batch: &Batch) {
         }
         let outcome = match earlier {
             _ if admitted.is_err() => admitted,
+            _ if is_spanning => Box::pin(spanning::run_request(session, request)).await,
             Some(Outcome::Applied(stored)) => Box::pin(replay(session, batch, request, stored)).await,
             Some(Outcome::Unknown) => Err(EXPIRED),
             Some(Outcome::Overtaken) if uses_data(session, request) => Err(OVERTAKEN),
@@ -158,7 +163,12 @@ async fn run_commands(session: &mut Session, batch: &Batch) {
     }
 }
 
+/// What the group that gets this command must own.
 pub fn reach_of(session: &Session, batch: &Batch, position: u16) -> Reach {
+    full_reach(session, batch, position).of_coordinator(batch.commands.get(position.into()))
+}
+
+fn full_reach(session: &Session, batch: &Batch, position: u16) -> Reach {
     match &batch.queued {
         Some(queued) => Reach::of_exec(queued.iter(), &session.watched),
         None => Reach::of_request(batch.commands.get(position.into())),

@@ -1,0 +1,72 @@
+//! An attempt as one group's part of a commit over several (docs/internals/groups.md).
+//!
+//! Guards: a participant's blocked clients are served in the commit that applies its writes.
+
+use std::sync::Arc;
+
+use corering_engine::prepared::{Decision, INTENT_CONFLICT, Prepare};
+use corering_engine::{Expiry, Keys, Pending, Result, Tx};
+
+use super::ScriptAttempt;
+use crate::context::CommandContext;
+use crate::operation::Notification;
+use crate::watched::WatchedKey;
+
+pub(super) type WriteDecision = Box<dyn Fn(&mut Tx<'_>) -> Result<()> + Send>;
+
+fn is_unchanged(watched: &[WatchedKey], tx: &Tx<'_>) -> Result<bool> {
+    watched.iter().try_fold(true, |all, key| Ok(all && !key.has_changed(tx)?))
+}
+
+impl CommandContext {
+    /// Makes the attempt's commit durable, and adds a write of `key` to it.
+    pub fn add_decision(&self, attempt: &mut ScriptAttempt, key: &[u8], write: WriteDecision) {
+        attempt.add_shard(self.client().shard_of(key));
+        attempt.decision = Some(write);
+    }
+
+    /// Adds a key that must not have changed.
+    pub fn add_watched(&self, attempt: &mut ScriptAttempt, watched: WatchedKey) {
+        attempt.add_shard(self.client().shard_of(watched.key()));
+        attempt.watched.push(watched);
+    }
+
+    /// Whether all reads of the attempt still hold.
+    pub fn validate_attempt(&self, attempt: &ScriptAttempt) -> Pending<bool> {
+        if attempt.shards.is_empty() {
+            return Pending::ready(Ok(true));
+        }
+        let (watched, options) = (attempt.watched.clone(), self.write_options(Expiry::NEVER));
+        self.client().run_over(Keys::On(&attempt.shards), Vec::new(), options, move |tx| is_unchanged(&watched, tx))
+    }
+
+    /// Prepares the attempt's writes. Only its notifications remain in it.
+    pub fn prepare_attempt(&self, attempt: &mut ScriptAttempt, prepare: Prepare) -> Pending<()> {
+        let ScriptAttempt { guards, watched, mut draft, notifications, .. } = std::mem::take(attempt);
+        attempt.notifications = notifications;
+        self.client().prepare(Prepare { guards, ..prepare }, move |tx, reads| {
+            is_unchanged(&watched, tx)?.then_some(()).ok_or(INTENT_CONFLICT)?;
+            reads.keys.extend(watched.iter().map(|watched| (watched.keyspace, watched.key.clone())));
+            tx.resume_open(&mut draft);
+            Ok(())
+        })
+    }
+
+    /// Commits a prepared attempt. After a failover `attempt` is empty, and its events are lost.
+    pub async fn resolve_attempt(&self, attempt: ScriptAttempt, name: Vec<u8>) -> Result<()> {
+        let (services, notifies, mut notifications) =
+            (Arc::clone(&self.services), self.notifies(), attempt.notifications);
+        let ready = Vec::from_iter(
+            notifications.iter().filter_map(Notification::as_ready_key).map(|(keyspace, key)| (keyspace, key.to_vec())),
+        );
+        let resolved = self.client().resolve(name, Decision::Commit, move |tx| {
+            let ready = ready.iter().map(|(keyspace, key)| Notification::key_ready(*keyspace, key)).collect();
+            Ok(services.serve(tx, &mut Vec::new(), ready, notifies))
+        });
+        if let Some(mut outbox) = resolved.await?.value {
+            outbox.prepend(&mut notifications);
+            outbox.publish();
+        }
+        Ok(())
+    }
+}

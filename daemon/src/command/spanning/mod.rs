@@ -1,0 +1,236 @@
+//! Commands, scripts and transactions on keys of several groups (docs/internals/groups.md).
+//!
+//! Guards: the receipt is in the commit of the decision (law 14). An attempt that fails before that
+//! commit has had no effect, and runs again.
+//! Leaves to `corering_groups`: the protocol. To the caller: permissions, which participants trust.
+
+mod interactive;
+pub mod participant;
+mod parts;
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corering_engine::Error;
+use corering_engine::slots::SlotRange;
+use corering_exec::attempt::{AttemptResult, ScriptAttempt};
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::exec_batch::ExecResult;
+use corering_exec::receipts::ReceiptOrder;
+use corering_exec::watched::WatchedKey;
+use corering_groups::{CallError, GroupId, SlotMap, Transaction};
+use corering_resp::Request;
+
+use self::participant::Message;
+use super::admit::{Origin, admit};
+use super::reach::{CROSS_SLOT, Reach};
+use super::route::{Route, route};
+use super::script_scheduler::ScriptScheduler;
+use super::spec::Flags;
+use super::table::{self, CommandEntry};
+use crate::connection::Session;
+
+/// How long a request is repeated because of conflicts and missing leaders.
+pub const WAIT_MS_MAX: u64 = 5000;
+/// After this many conflicts, an attempt first reserves its groups.
+const CONFLICTS_MAX: u32 = 3;
+/// The interval at which a blocking command on several groups looks at its keys.
+const BLOCKED_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+const CONFLICT: CommandError = CommandError::fixed("TRYAGAIN the keys are held or keep changing; nothing was written");
+const UNAVAILABLE: CommandError = CommandError::fixed("CLUSTERDOWN a group has no leader; nothing was written");
+
+fn command_error(error: CallError) -> CommandError {
+    match error {
+        CallError::Conflict => CONFLICT,
+        CallError::Unavailable => UNAVAILABLE,
+        CallError::Failed(text) if text.starts_with(char::is_uppercase) => CommandError::text(text),
+        CallError::Failed(text) => CommandError::text(format!("ERR {text}")),
+    }
+}
+
+fn is_conflict(error: &CommandError) -> bool {
+    *error == CONFLICT || error.cause().is_some_and(Error::is_lost_race)
+}
+
+/// One attempt's part in the groups other than the coordinator's.
+pub struct Spanning {
+    txn: Transaction,
+    own: SlotRange,
+    map: Arc<SlotMap>,
+    writes: bool,
+}
+
+impl Spanning {
+    fn new(session: &Session) -> Result<Spanning, CommandError> {
+        let (cluster, own) = session.cluster().zip(session.client().slots()).ok_or(UNAVAILABLE)?;
+        let groups = Arc::clone(cluster.groups());
+        let leader = session.shared().group.clone().or_else(|| groups.root.leader()).ok_or(Error::Closed)?;
+        let map = Arc::clone(&groups.slot_map());
+        Ok(Spanning {
+            txn: Transaction::new(groups, leader, Rc::clone(&session.thread().executor)),
+            own,
+            map,
+            writes: false,
+        })
+    }
+
+    /// Must see each command of the attempt. Returns whether it must go to [`Spanning::run`].
+    pub fn takes(&mut self, entry: &CommandEntry, request: Request<'_>) -> bool {
+        self.writes |= entry.command.flags.has(Flags::WRITE);
+        !Reach::of(entry, request).fits(self.own)
+    }
+
+    /// Adds the keys of WATCH to the attempt. Returns false if one has changed.
+    async fn watch(
+        &mut self,
+        session: &Session,
+        attempt: &mut ScriptAttempt,
+        watched: &[WatchedKey],
+    ) -> Result<bool, CommandError> {
+        for key in watched {
+            if session.client().owns(key.key()) {
+                session.ctx().add_watched(attempt, key.clone());
+                continue;
+            }
+            let group = self.map.group_of(key.key()).ok_or(UNAVAILABLE)?;
+            if self.txn.run(vec![(group, Message::watch(key))]).await.map_err(command_error)? != [[1]] {
+                return Ok(false);
+            }
+        }
+        Ok(session.ctx().validate_attempt(attempt).await?)
+    }
+
+    async fn commit(
+        mut self,
+        session: &Session,
+        mut attempt: ScriptAttempt,
+        receipt: impl FnOnce(ReceiptOrder) -> Vec<u8>,
+    ) -> CommandResult {
+        if !self.writes {
+            self.txn.validate().await.map_err(command_error)?;
+        } else if let Some(decision) = self.txn.prepare().await.map_err(command_error)? {
+            session.ctx().add_decision(&mut attempt, &decision.key.clone(), Box::new(move |tx| decision.write(tx)));
+        }
+        session.ctx().commit_script(attempt, receipt).await?.then(|| self.txn.committed()).ok_or(CONFLICT)
+    }
+
+    /// An error may stem from reads of different moments. It stands only if they all still hold.
+    async fn confirm(&self, session: &Session, attempt: &ScriptAttempt, error: CommandError) -> CommandError {
+        let may_stem_from_data =
+            attempt.is_all_or_nothing || self.txn.groups().next().is_some() || error.cause().is_some();
+        if is_conflict(&error) || error == UNAVAILABLE || !may_stem_from_data {
+            return error;
+        }
+        match (self.txn.validate().await, session.ctx().validate_attempt(attempt).await) {
+            (Ok(()), Ok(true)) => error,
+            (_, Err(failure)) => failure.into(),
+            (Err(_), _) | (_, Ok(false)) => CONFLICT,
+        }
+    }
+}
+
+/// Runs `body` until it commits. Returns `None` if a watched key has changed.
+pub async fn commit<T>(
+    session: &mut Session,
+    scheduler: &mut ScriptScheduler,
+    watched: &[WatchedKey],
+    body: impl AsyncFn(&mut Session, &mut ScriptAttempt, &mut ScriptScheduler) -> AttemptResult<T>,
+    receipt: impl Fn(&T, ReceiptOrder) -> Vec<u8>,
+) -> Result<Option<T>, CommandError> {
+    let (mut deadline_ms, mut conflicts, mut used) = (None, 0, BTreeSet::<GroupId>::new());
+    loop {
+        let attempted = async {
+            let (mut spanning, mut attempt) = (Spanning::new(session)?, ScriptAttempt::default());
+            if conflicts >= CONFLICTS_MAX && !used.is_empty() {
+                spanning.txn.reserve(used.clone()).await.map_err(command_error)?;
+            }
+            if !spanning.watch(session, &mut attempt, watched).await? {
+                return Ok(None);
+            }
+            scheduler.spanning = Some(spanning);
+            let result = body(session, &mut attempt, scheduler).await;
+            let spanning = scheduler.spanning.take().expect("the body leaves it in place");
+            used.extend(spanning.txn.groups());
+            match result {
+                AttemptResult::Done(value) => {
+                    spanning.commit(session, attempt, |order| receipt(&value, order)).await?;
+                    Ok(Some(value))
+                }
+                AttemptResult::Retry(capacity) => Err(capacity.await.map_or_else(CommandError::from, |()| CONFLICT)),
+                AttemptResult::Failed(error) => Err(spanning.confirm(session, &attempt, error).await),
+            }
+        };
+        let (error, met_intent) = match attempted.await {
+            Err(error) if is_conflict(&error) => (CONFLICT, error.cause().is_some()),
+            Err(error) if error == UNAVAILABLE => (error, false),
+            result => return result,
+        };
+        let now_ms = session.monotonic_ms();
+        if now_ms > *deadline_ms.get_or_insert(now_ms + WAIT_MS_MAX) || session.is_attempt_over() {
+            return Err(error);
+        }
+        conflicts = if error == CONFLICT { conflicts + 1 } else { 0 };
+        if error == CONFLICT && used.is_empty() && !met_intent {
+            scheduler.record_conflict(session).await;
+        } else {
+            scheduler.wrote = false;
+            let bound_us = if error == CONFLICT { 1000 << conflicts.min(5) } else { 40_000 };
+            session.sleep(Duration::from_micros(fastrand::u64(..bound_us))).await;
+        }
+        if let Some(leader) = &session.shared().group {
+            leader.admit(&*session.thread().executor).await?;
+        }
+    }
+}
+
+/// Whether [`run_request`] must run a request whose keys are not all in this group. EXEC and scripts
+/// get here from their own handlers.
+pub fn runs(reach: Reach, request: Request<'_>) -> bool {
+    table::find_for_request(request).is_some_and(|entry| match reach {
+        Reach::Keys(_) => entry.command.handler.key_handler().is_some(),
+        _ => entry.full_name.starts_with("tx."),
+    })
+}
+
+pub async fn run_request(session: &mut Session, request: Request<'_>) -> CommandResult {
+    let entry = table::find_for_request(request).ok_or(CROSS_SLOT)?;
+    session.order_after_batches(None).await;
+    session.settle().await;
+    if !session.refresh_user() || session.attempt.is_lost() {
+        return Ok(());
+    }
+    admit(session, entry, request, Origin::Request)?;
+    let Some(handler) = entry.command.handler.key_handler() else {
+        return interactive::run(session, entry, request).await;
+    };
+    // Checks the arguments.
+    drop(handler(session.ctx(), request)?);
+    let timeout = if route(entry, request) == Route::Alone { parts::timeout(entry, request)? } else { Duration::ZERO };
+    let deadline_ms = u128::from(session.monotonic_ms()) + session.time_left(timeout).as_millis();
+    loop {
+        let body = async |session: &mut Session, attempt: &mut ScriptAttempt, scheduler: &mut ScriptScheduler| {
+            let spanning = scheduler.spanning.as_mut().expect("`commit` has set it");
+            let response = spanning.run(session.ctx(), attempt, request).await;
+            // A pop that finds nothing must leave no receipt, because it goes on waiting.
+            spanning.writes &= timeout.is_zero() || !response.as_ref().is_ok_and(parts::is_null);
+            response.map(ExecResult::Replied).map_or_else(AttemptResult::Failed, AttemptResult::Done)
+        };
+        let mut scheduler = ScriptScheduler::start(session);
+        let result =
+            commit(session, &mut scheduler, &[], body, |result, order| order.encode_exec_result(result)).await?;
+        let Some(ExecResult::Replied(response)) = result else { return Err(CONFLICT) };
+        if !parts::is_null(&response) || u128::from(session.monotonic_ms()) >= deadline_ms {
+            return response.write(&mut session.reply());
+        }
+        drop(scheduler);
+        session.attempt.since_ms = session.wall_ms();
+        let mut timer = session.timer(Some(BLOCKED_POLL_INTERVAL));
+        if session.wait_blocked(&mut timer).await.is_none() || !session.refresh_user() {
+            return Ok(());
+        }
+        admit(session, entry, request, Origin::Request)?;
+    }
+}

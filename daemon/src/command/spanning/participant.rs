@@ -1,0 +1,201 @@
+//! Runs the commands that another group's leader sends as part of its transaction.
+//!
+//! Guards: only keys of this group are used (law 18).
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use corering_engine::prepared::Prepare;
+use corering_engine::runtime::{Executor, LocalFuture};
+use corering_engine::{Error, Keyspace, Pending, SessionKey};
+use corering_exec::attempt::{AttemptResult, ScriptAttempt};
+use corering_exec::cell::Response;
+use corering_exec::context::CommandContext;
+use corering_exec::errors::CommandError;
+use corering_exec::services::KeyspaceServices;
+use corering_exec::watched::WatchedKey;
+use corering_groups::{CallError, CallResult, Draft, Leader, Participant};
+use corering_resp::{Protocol, Request};
+
+use super::{CONFLICT, is_conflict};
+use crate::command::reach::{CROSS_SLOT, Reach, lock_sessions};
+use crate::command::table;
+use crate::connection::forwarding::batch::Requests;
+use crate::connection::forwarding::wire::{Wire, wire_struct};
+
+/// A command waits this many milliseconds for the resolve of an earlier transaction on its keys.
+const INTENT_WAIT_MS: u32 = 20;
+
+/// Either a watched key, whose reply says whether it is unchanged, or one command and its context.
+#[derive(Default)]
+pub(super) struct Message {
+    watched: Option<WatchedKey>,
+    command: Requests,
+    keyspace: Keyspace,
+    is_resp3: bool,
+    is_script: bool,
+    lock_session: Option<SessionKey>,
+}
+
+wire_struct!(Message { watched, command, keyspace, is_resp3, is_script, lock_session });
+
+impl Message {
+    pub fn watch(key: &WatchedKey) -> Vec<u8> {
+        Message { watched: Some(key.clone()), ..Message::default() }.to_bytes()
+    }
+
+    pub fn command(ctx: &CommandContext, request: Request<'_>) -> Vec<u8> {
+        let (CommandContext { keyspace, is_script, lock_session, .. }, mut command) = (ctx, Requests::default());
+        command.push(request);
+        let is_resp3 = ctx.protocol == Protocol::Resp3;
+        Message {
+            watched: None,
+            command,
+            keyspace: *keyspace,
+            is_resp3,
+            is_script: *is_script,
+            lock_session: *lock_session,
+        }
+        .to_bytes()
+    }
+}
+
+/// The content, followed by a byte for the kind.
+fn encode_response(response: Response) -> Vec<u8> {
+    let (mut bytes, kind) = match response {
+        Response::Ok => (Vec::new(), b'+'),
+        Response::Null => (Vec::new(), b'_'),
+        Response::Integer(number) => (number.to_le_bytes().to_vec(), b':'),
+        Response::Bulk(bytes) => (bytes, b'$'),
+        Response::Raw(bytes) => (bytes, b'*'),
+        Response::Failed(error) => (error.as_bytes().to_vec(), b'-'),
+    };
+    bytes.push(kind);
+    bytes
+}
+
+pub(super) fn decode_response(mut bytes: Vec<u8>) -> Option<Response> {
+    Some(match bytes.pop()? {
+        b'+' => Response::Ok,
+        b'_' => Response::Null,
+        b':' => Response::Integer(i64::from_le_bytes(bytes.try_into().ok()?)),
+        b'$' => Response::Bulk(bytes),
+        b'*' => Response::Raw(bytes),
+        b'-' => Response::Failed(CommandError::bytes(bytes)),
+        _ => return None,
+    })
+}
+
+/// Runs a command against this group's draft. An `Err` ends the attempt, unlike an error reply.
+pub(super) async fn run_here(
+    ctx: &CommandContext,
+    attempt: &mut ScriptAttempt,
+    request: Request<'_>,
+) -> Result<Response, CommandError> {
+    let handler = table::find_for_request(request).and_then(|entry| entry.command.handler.key_handler());
+    let command = match handler.ok_or(CROSS_SLOT).and_then(|handler| handler(ctx, request)) {
+        Ok(work) => work.prepare(ctx),
+        Err(error) => return Ok(Response::Failed(error)),
+    };
+    match ctx.try_command_response(attempt, command).await {
+        AttemptResult::Done(response) => Ok(response),
+        AttemptResult::Retry(capacity) => Err(capacity.await.map_or_else(CommandError::from, |()| CONFLICT)),
+        AttemptResult::Failed(error) => Err(error),
+    }
+}
+
+fn call_error(error: impl Into<CommandError>) -> CallError {
+    match error.into() {
+        error if matches!(error.cause(), Some(Error::Closed | Error::Poisoned(_))) => CallError::Unavailable,
+        error if is_conflict(&error) => CallError::Conflict,
+        error => CallError::Failed(String::from_utf8_lossy(error.as_bytes()).into_owned()),
+    }
+}
+
+pub struct Commands {
+    leader: Weak<Leader>,
+    ctx: CommandContext,
+}
+
+impl Commands {
+    pub fn new(leader: &Arc<Leader>, services: &Arc<KeyspaceServices>) -> Commands {
+        let ctx = CommandContext {
+            client: leader.client.clone(),
+            services: Arc::clone(services),
+            settings: Arc::clone(&services.settings()),
+            keyspace: Keyspace::DEFAULT,
+            protocol: Protocol::Resp2,
+            is_script: false,
+            lock_session: None,
+            receipt: None,
+        };
+        Commands { leader: Arc::downgrade(leader), ctx }
+    }
+}
+
+impl Participant for Commands {
+    fn new_draft(&self) -> Box<dyn Draft> {
+        let ctx = CommandContext { settings: Arc::clone(&self.ctx.services.settings()), ..self.ctx.clone() };
+        Box::new(CommandDraft { leader: self.leader.clone(), ctx, attempt: ScriptAttempt::default() })
+    }
+}
+
+struct CommandDraft {
+    leader: Weak<Leader>,
+    ctx: CommandContext,
+    attempt: ScriptAttempt,
+}
+
+impl CommandDraft {
+    async fn run_command(&mut self, request: Request<'_>, executor: &dyn Executor) -> CallResult {
+        let (leader, entry) =
+            self.leader.upgrade().zip(table::find_for_request(request)).ok_or(CallError::Unavailable)?;
+        if !leader.client.slots().is_some_and(|slots| Reach::of(entry, request).fits(slots)) {
+            return Err(CallError::Unavailable);
+        }
+        for key in lock_sessions(entry, request, self.ctx.lock_session) {
+            leader.admit_session(key).await?;
+        }
+        for _ in 0..INTENT_WAIT_MS {
+            let mut keys = entry.command.keys.iter().flat_map(|keys| keys.positions(request));
+            let (intents, clock) = (leader.client.intents(), &**leader.client.clock());
+            if !keys.any(|at| intents.blocks_read(self.ctx.keyspace, request.arg(at), clock)) {
+                break;
+            }
+            executor.sleep(Duration::from_millis(1)).await;
+        }
+        run_here(&self.ctx, &mut self.attempt, request).await.map(encode_response).map_err(call_error)
+    }
+}
+
+impl Draft for CommandDraft {
+    fn run<'a>(&'a mut self, mut bytes: &'a [u8], executor: &'a dyn Executor) -> LocalFuture<'a, CallResult> {
+        Box::pin(async move {
+            let malformed = || CallError::Failed("a group has sent a malformed command".to_owned());
+            let (message, ctx) = (Message::take(&mut bytes).ok_or_else(malformed)?, &mut self.ctx);
+            if let Some(watched) = message.watched {
+                ctx.client.owns(watched.key()).then_some(()).ok_or(CallError::Unavailable)?;
+                ctx.add_watched(&mut self.attempt, watched);
+                return Ok(vec![self.validate().await?.into()]);
+            }
+            (ctx.keyspace, ctx.is_script, ctx.lock_session) =
+                (message.keyspace, message.is_script, message.lock_session);
+            ctx.protocol = if message.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
+            let request = message.command.iter().next().ok_or_else(malformed)?;
+            self.run_command(request, executor).await
+        })
+    }
+
+    fn validate(&self) -> Pending<bool> {
+        self.ctx.validate_attempt(&self.attempt)
+    }
+
+    fn prepare(&mut self, prepare: Prepare) -> LocalFuture<'_, CallResult<()>> {
+        Box::pin(async move { self.ctx.prepare_attempt(&mut self.attempt, prepare).await.map_err(call_error) })
+    }
+
+    fn commit(self: Box<Self>, name: Vec<u8>) -> LocalFuture<'static, Result<(), Error>> {
+        let CommandDraft { ctx, attempt, .. } = *self;
+        Box::pin(async move { ctx.resolve_attempt(attempt, name).await })
+    }
+}

@@ -1,0 +1,94 @@
+//! Gives a group to one owner for a moment: a backup, or a transaction that keeps losing conflicts.
+//! Other requests wait for admission meanwhile, and other transactions can neither prepare nor decide.
+//!
+//! Guards: a hold ends by itself, so a lost owner blocks nothing.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+
+use corering_engine::runtime::Executor;
+use parking_lot::Mutex;
+
+use crate::canary::{Canary, planted};
+use crate::{CallError, CallResult, Leader};
+
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// No backup or transaction has this number.
+pub(crate) const NOBODY: u64 = 0;
+
+#[derive(Default)]
+pub(crate) struct Gate {
+    owner: Mutex<u64>,
+    /// By the monotonic clock, or zero. It changes only under the lock.
+    until_ns: AtomicU64,
+    /// A split is coming. Only the replica's thread uses these two.
+    pub refuses_prepares: AtomicBool,
+    pub prepares_in_flight: AtomicUsize,
+}
+
+impl Leader {
+    pub(crate) fn now_ns(&self) -> u64 {
+        self.client.clock().monotonic_ns()
+    }
+
+    fn is_held(&self) -> bool {
+        let until_ns = self.gate.until_ns.load(SeqCst);
+        until_ns > 0 && self.now_ns() < until_ns
+    }
+
+    pub(crate) fn is_held_by(&self, owner: u64) -> bool {
+        let current = self.gate.owner.lock();
+        *current == owner && self.is_held()
+    }
+
+    pub(crate) fn is_open_to(&self, owner: u64) -> bool {
+        !self.is_held() || self.is_held_by(owner)
+    }
+
+    pub(crate) async fn await_open(&self, owner: u64, executor: &dyn Executor) {
+        while !self.is_open_to(owner) {
+            executor.sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn try_hold(&self, owner: u64, time_ns: u64) -> bool {
+        let mut current = self.gate.owner.lock();
+        if !self.is_held() {
+            *current = owner;
+            self.gate.until_ns.store(self.now_ns() + time_ns, SeqCst);
+        }
+        *current == owner
+    }
+
+    /// Holds the group for `time_ns`, and returns once it has no prepared transaction.
+    pub(crate) async fn hold(&self, owner: u64, time_ns: u64, executor: &dyn Executor) -> CallResult<()> {
+        // Otherwise a coordinator without a quorum would have all keys of this group held again and again.
+        let before = self.client.intents();
+        self.poll(time_ns, executor, || before.list().next().is_none() || planted(Canary::IgnorePrepared)).await?;
+        self.poll(2 * time_ns, executor, || self.try_hold(owner, time_ns)).await?;
+        self.await_resolves(time_ns, executor).await
+    }
+
+    pub(crate) fn release(&self, owner: u64) {
+        let current = self.gate.owner.lock();
+        if *current == owner {
+            self.gate.until_ns.store(0, SeqCst);
+        }
+    }
+
+    pub(crate) async fn await_resolves(&self, time_ns: u64, executor: &dyn Executor) -> CallResult<()> {
+        let are_done = || self.gate.prepares_in_flight.load(SeqCst) == 0 && !self.client.has_intents();
+        self.poll(time_ns, executor, || are_done() || planted(Canary::IgnorePrepared)).await
+    }
+
+    async fn poll(&self, time_ns: u64, executor: &dyn Executor, condition: impl Fn() -> bool) -> CallResult<()> {
+        let deadline_ns = self.now_ns() + time_ns;
+        while !condition() {
+            if self.now_ns() >= deadline_ns {
+                return Err(CallError::Conflict);
+            }
+            executor.sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
