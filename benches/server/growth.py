@@ -1,6 +1,6 @@
 """Grows a cluster from three nodes to five and shrinks it back, under a bank workload and `corering chaos`, each node in its own network.
 
-    python3 benches/server/growth.py [--program FILE] [--seconds N] [--megabytes N] [--no-chaos] [--tagged]
+    python3 benches/server/growth.py [--program FILE] [--seconds N] [--megabytes N] [--no-chaos] [--tagged] [-- SERVER FLAGS]
 
 It fails if a client sees an error, if the accounts' sum changes, or if an acknowledged transfer is lost or doubled. It reports the longest
 pause of a split, each node's share, and the cost of a commit over two groups. Needs root, iproute2 and nftables.
@@ -54,8 +54,8 @@ class Connection:
 
 
 class Cluster:
-    def __init__(self, program: Path, stack: ExitStack) -> None:
-        self.program, self.stack = program, stack
+    def __init__(self, program: Path, flags: list[str], stack: ExitStack) -> None:
+        self.program, self.flags, self.stack = program, flags, stack
         self.home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         self.hosts = stack.enter_context(hosts(range(1, 6)))
         self.pids: list[int] = []
@@ -71,7 +71,7 @@ class Cluster:
         join = ["--join", self.admin("invite").split("--join ")[1].split()[0]] if node else []
         flags = ["--dir", self.home / str(node), "--bind", host.address, "--port", PORT, "--protected-mode", "no", "--chaos", "yes"]
         with (self.home / f"{node}.log").open("w") as log:
-            server = subprocess.Popen(host.command(self.program, "serve", *flags, *join), stdout=log, stderr=log)
+            server = subprocess.Popen(host.command(self.program, "serve", *flags, *self.flags, *join), stdout=log, stderr=log)
         self.stack.callback(self.stack.enter_context(server).kill)
         self.pids.append(server.pid)
         while server.poll() is None:
@@ -214,10 +214,11 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, default=50, help="data that is loaded first")
     parser.add_argument("--no-chaos", action="store_true")
     parser.add_argument("--tagged", action="store_true", help="keep all accounts in one group")
+    parser.add_argument("flags", nargs="*", help="further flags of the servers")
     options = parser.parse_args()
     enter_own_network()
     with ExitStack() as stack:
-        cluster = Cluster(options.program, stack)
+        cluster = Cluster(options.program, options.flags, stack)
         try:
             measure(cluster, options)
         except BaseException:

@@ -9,9 +9,14 @@ use corering_resp::Value;
 use crate::common::cluster::Cluster;
 use crate::common::{Client, Server, SetOnDrop, corering, until};
 
-const FLAGS: &[&str] = &["--groups-per-node", "1", "--segment-bytes", "1mb", "--failover", "1500"];
 /// One for each quarter of the slots, in order.
 const TAGS: [&str; 4] = ["b", "c", "d", "a"];
+
+/// Fifteen unoptimized replicas need a longer `CORERING_TEST_FAILOVER_MS` on a busy machine.
+fn three_nodes() -> Cluster {
+    let failover: &str = std::env::var("CORERING_TEST_FAILOVER_MS").unwrap_or("1500".to_owned()).leak();
+    Cluster::new(vec!["--groups-per-node", "1", "--segment-bytes", "1mb", "--failover", failover].leak())
+}
 
 fn admin(cluster: &Cluster, args: &[&str]) -> String {
     cluster.run(&[&["cluster"], args].concat()).unwrap_or_else(|error| panic!("{args:?}: {error}\n{}", cluster.logs()))
@@ -79,7 +84,7 @@ fn check_locks_and_messages(holder: &mut Client, other: &mut Client, session: &s
 
 #[test]
 fn a_grown_cluster_is_one_database_at_every_node_and_in_its_backup() {
-    let mut cluster = Cluster::new(FLAGS);
+    let mut cluster = three_nodes();
     let [mut holder, mut other, mut blocked] = [0, 1, 2].map(|node| Client::connect(cluster.port(node)));
     (0..50).for_each(|number| other.ok(&format!("SET key:{number} {number}")));
     let session = text(&holder.cmd("SESSION.OPEN TTL 600000"));
@@ -130,7 +135,7 @@ fn a_grown_cluster_is_one_database_at_every_node_and_in_its_backup() {
 
 #[test]
 fn each_write_happens_once_while_a_cluster_grows_loses_a_node_and_shrinks() {
-    let (mut cluster, is_over) = (Cluster::new(FLAGS), &AtomicBool::new(false));
+    let (mut cluster, is_over) = (three_nodes(), &AtomicBool::new(false));
     std::thread::scope(|scope| {
         let _stop = SetOnDrop(is_over);
         for node in 0..2 {
@@ -173,7 +178,7 @@ fn each_write_happens_once_while_a_cluster_grows_loses_a_node_and_shrinks() {
 /// The keys `a` to `d` are in four groups.
 #[test]
 fn commands_scripts_and_transactions_are_atomic_over_groups() {
-    let cluster = Cluster::new(FLAGS);
+    let cluster = three_nodes();
     grow(&cluster);
     let [mut client, mut other] = [0, 1].map(|node| Client::connect(cluster.port(node)));
     expect(
@@ -239,4 +244,48 @@ fn commands_scripts_and_transactions_are_atomic_over_groups() {
         &format!("TX.COMMIT {second} => CONFLICT…\nTX.FATE {first} => {version}\nMGET a b d => 9 Null Null"),
     );
     assert!(!client.cmd(&format!("TX.BEGIN AGAIN {second}")).is_error());
+}
+
+/// For each type, commands in which every `#` is a random key.
+const TEMPLATES: [&str; 6] = [
+    "MSET # ab # bc # 7|MSETNX # x # y|MGET # # #|BITOP XOR # # #|LCS # #|INCR #|RENAMENX # #|TOUCH # #|GET #",
+    "RPUSH # 3 1 2|LMOVE # # RIGHT LEFT|LMOVE # # UP LEFT|BRPOPLPUSH # # 0.01|LMPOP 2 # # RIGHT COUNT 2|BRPOP # # 0.01|SORT # STORE #|LRANGE # 0 -1",
+    "SADD # 1 2|SADD # 2 3|SMOVE # # 2|SINTERSTORE # # #|SDIFFSTORE # # #|SINTERCARD 2 # #|SUNION # #|SMEMBERS #",
+    "ZADD # 1 x 2.5 y|ZUNIONSTORE # 2 # # WEIGHTS 2 3|ZINTER 2 # # WITHSCORES|ZRANGESTORE # # 0 0|BZPOPMIN # # 0.01|ZMPOP 2 # # MAX",
+    "PFADD # x y|PFADD # z|PFMERGE # # #|PFCOUNT # #",
+    "XADD # 1-* f v|XREAD STREAMS # # 0 0|XGROUP CREATE # g 0|XREADGROUP GROUP g c STREAMS # # > >|HSET # f v|HGETALL #",
+];
+const FOR_ALL_TYPES: &str = "RENAME # #|COPY # # REPLACE|DEL # #|EXPIREAT # 4000000000|EXPIRETIME #";
+
+#[test]
+fn commands_over_groups_reply_as_a_standalone_server_does() {
+    let (mut cluster, standalone) = (Cluster::unstarted(&["--groups-per-node", "4"]), Server::start(&[]));
+    cluster.start(0, &[]);
+    cluster.invitation("start");
+    grow(&cluster);
+    let (mut clients, mut rng) = ([Client::connect(cluster.port(0)), standalone.client()], fastrand::Rng::with_seed(0));
+    let mut differences = Vec::new();
+    for (round, templates) in TEMPLATES.repeat(2).into_iter().enumerate() {
+        let templates = Vec::from_iter(templates.split('|').chain(FOR_ALL_TYPES.split('|')));
+        let mut commands = vec!["FLUSHALL".to_owned(), "SET d other".to_owned()];
+        for step in 0..50 {
+            let words = templates[if step % 5 == 0 { 0 } else { rng.usize(..templates.len()) }].split(' ');
+            let command =
+                Vec::from_iter(words.map(|word| if word == "#" { TAGS[rng.usize(..4)] } else { word })).join(" ");
+            match rng.u8(..4) {
+                0 => commands.extend(["MULTI", "INCR count", &command, "EXISTS a b c d", "EXEC"].map(str::to_owned)),
+                1 => commands
+                    .push(format!("EVAL return(redis.pcall(unpack(ARGV))) {} {command}", ["0", "1 c"][step % 2])),
+                _ => commands.push(command),
+            }
+        }
+        clients.iter_mut().for_each(|client| drop(client.cmd(&format!("HELLO {}", 2 + round / TEMPLATES.len()))));
+        differences.extend(commands.iter().enumerate().find_map(|(at, command)| {
+            let [grown, expected] = clients.each_mut().map(|client| client.cmd(command));
+            (grown != expected).then(|| {
+                format!("{:?}: {}, not {}", &commands[at.saturating_sub(3)..=at], text(&grown), text(&expected))
+            })
+        }));
+    }
+    assert!(differences.is_empty(), "{differences:#?}");
 }

@@ -70,5 +70,5 @@ pub async fn run(session: &mut Session, entry: &CommandEntry, request: Request<'
         tx.spanning = Some(spanning);
         Ok(())
     })?;
-    response.write(&mut session.reply())
+    super::reply(session, response)
 }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use corering_engine::Error;
 use corering_engine::slots::SlotRange;
 use corering_exec::attempt::{AttemptResult, ScriptAttempt};
+use corering_exec::cell::Response;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::exec_batch::ExecResult;
 use corering_exec::receipts::ReceiptOrder;
@@ -32,8 +33,6 @@ use super::spec::Flags;
 use super::table::{self, CommandEntry};
 use crate::connection::Session;
 
-/// How long a request is repeated because of conflicts and missing leaders.
-pub const WAIT_MS_MAX: u64 = 5000;
 /// After this many conflicts, an attempt first reserves its groups.
 const CONFLICTS_MAX: u32 = 3;
 /// The interval at which a blocking command on several groups looks at its keys.
@@ -49,6 +48,18 @@ fn command_error(error: CallError) -> CommandError {
         CallError::Failed(text) if text.starts_with(char::is_uppercase) => CommandError::text(text),
         CallError::Failed(text) => CommandError::text(format!("ERR {text}")),
     }
+}
+
+fn reply(session: &mut Session, response: Response) -> CommandResult {
+    match response {
+        Response::Failed(error) => Err(error),
+        response => response.write(&mut session.reply()),
+    }
+}
+
+/// How long a request is repeated because of conflicts and missing leaders.
+pub fn wait_ms_max(session: &Session) -> u64 {
+    (3 * session.settings().failover.as_millis() as u64).max(5000)
 }
 
 fn is_conflict(error: &CommandError) -> bool {
@@ -169,7 +180,7 @@ pub async fn commit<T>(
             result => return result,
         };
         let now_ms = session.monotonic_ms();
-        if now_ms > *deadline_ms.get_or_insert(now_ms + WAIT_MS_MAX) || session.is_attempt_over() {
+        if now_ms > *deadline_ms.get_or_insert(now_ms + wait_ms_max(session)) || session.is_attempt_over() {
             return Err(error);
         }
         conflicts = if error == CONFLICT { conflicts + 1 } else { 0 };
@@ -223,7 +234,7 @@ pub async fn run_request(session: &mut Session, request: Request<'_>) -> Command
             commit(session, &mut scheduler, &[], body, |result, order| order.encode_exec_result(result)).await?;
         let Some(ExecResult::Replied(response)) = result else { return Err(CONFLICT) };
         if !parts::is_null(&response) || u128::from(session.monotonic_ms()) >= deadline_ms {
-            return response.write(&mut session.reply());
+            return reply(session, response);
         }
         drop(scheduler);
         session.attempt.since_ms = session.wall_ms();

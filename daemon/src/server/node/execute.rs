@@ -46,11 +46,12 @@ pub async fn execute(session: &mut Session, batch: &Batch) -> Option<Attempt> {
     let thread = Rc::clone(session.thread());
     let running = thread.shared.count_running(thread.shard);
     session.begin_attempt();
+    let may_repeat = batch.waited_ms < spanning::wait_ms_max(session);
     let attempt = &mut session.attempt;
     (attempt.position, attempt.delivered, attempt.waited_ms) = (batch.answered, batch.answered, batch.waited_ms);
     (attempt.is_alone, attempt.is_retry, attempt.since_ms) = (batch.is_alone, batch.is_retry, batch.since_ms);
     attempt.may_have_lost_writes = batch.may_have_lost_writes;
-    attempt.met_intent.set((thread.shared.group.is_some() && batch.waited_ms < spanning::WAIT_MS_MAX).then_some(false));
+    attempt.met_intent.set((thread.shared.group.is_some() && may_repeat).then_some(false));
     attempt.skips_messages = batch.may_have_published && !batch.is_alone;
     let reply_mode = session.swap_reply_mode(if batch.is_muted { ReplyMode::Off } else { ReplyMode::On });
     if batch.is_alone
