@@ -24,9 +24,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from groups import processor_seconds
 from hosts import Host, enter_own_network, hosts
 from servers import BUILT, print_table
+
+from groups import processor_seconds
 
 PORT = 7400
 ACCOUNTS = 32
