@@ -139,7 +139,7 @@ impl Groups {
                 None => executor.sleep(self.tick()).await,
             }
         };
-        let bytes = join_all(groups.iter().map(|group| write(group))).await.into_iter().sum::<CallResult<u64>>()?;
+        let bytes = join_all(groups.iter().map(&write)).await.into_iter().sum::<CallResult<u64>>()?;
         let report = root.engine.back_up_group(root_capture, Path::new(dir).join(GroupId::ROOT.dir_name())).await?;
         Ok((groups.len(), bytes + report.bytes))
     }

@@ -233,6 +233,7 @@ impl Leader {
 }
 
 impl Groups {
+    #[allow(clippy::async_yields_async, reason = "`run_each` runs the future")]
     pub(crate) async fn finish_transactions<T>(&self, leader: &Leader, executor: &dyn Executor) -> T {
         if let Err(CallError::Failed(error)) = leader.load_decisions().await.map_err(CallError::from) {
             tracing::warn!(group = %leader.group, %error, "cannot list the decisions of earlier leaders; they are kept");

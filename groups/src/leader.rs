@@ -115,6 +115,7 @@ impl Groups {
     }
 
     /// Returns when the engine is idle and must be closed.
+    #[allow(clippy::async_yields_async, reason = "`run_each` runs the future")]
     pub(crate) async fn run_duties(&self, leader: &Arc<Leader>, executor: &Rc<dyn Executor>) -> Resignation {
         let drafts = &Drafts::default();
         let calls = run_each(async || {

@@ -135,6 +135,7 @@ impl Groups {
 
     /// Asks for the outcome of each draft and prepared transaction that outlasts a tick. A group that
     /// does not answer delays no other.
+    #[allow(clippy::async_yields_async, reason = "`run_each` runs the future")]
     pub(crate) async fn recover<T>(&self, leader: &Leader, drafts: &Drafts, executor: &dyn Executor) -> T {
         let (due, asking) = (RefCell::new(Vec::new()), &RefCell::new(BTreeSet::new()));
         let open = || BTreeSet::from_iter(leader.prepared_ids().into_iter().chain(drafts.0.borrow().keys().copied()));

@@ -21,7 +21,9 @@ use crate::canary::{Canary, PLANTED};
 fn for_each_seed<T: Send>(seeds: Range<u64>, run: impl Fn(u64) -> T + Sync + RefUnwindSafe) -> Vec<T> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let (results, failures) = run_seeds(seeds_from_env(seeds), threads, 1, |seed| Ok(run(seed)), |_, _| ());
-    failures.iter().for_each(|failure| panic!("SIM_SEEDS={}: {}", failure.seed, failure.message));
+    if let Some(failure) = failures.into_iter().next() {
+        panic!("SIM_SEEDS={}: {}", failure.seed, failure.message);
+    }
     results.into_values().collect()
 }
 
