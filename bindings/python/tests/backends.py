@@ -53,16 +53,21 @@ class Server:
         self.start()
 
     def start(self) -> None:
+        # The kernel may close the listener of a killed server a moment after the process has gone.
+        until(lambda: not self._accepts())
         log = self.path.with_suffix(".log")
         with log.open("a") as out:
             self.process = subprocess.Popen(self._command, stdout=out, stderr=out)
 
         def listens() -> bool:
             assert self.process.poll() is None, log.read_text()
-            with socket.socket() as probe:
-                return probe.connect_ex((self.host, self.port)) == 0
+            return self._accepts()
 
         until(listens)
+
+    def _accepts(self) -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex((self.host, self.port)) == 0
 
     def command(self, *words: object) -> Any:
         client: Any = redis.Redis(self.host, self.port, protocol=3, decode_responses=True)
