@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures what encryption at rest costs, with `corering bench` at default settings.
 
-Plain and encrypted runs alternate, each in a new database, and the table shows their medians. The aim
+Plain and encrypted runs take turns to go first, each in a new database, and the table shows their medians. The aim
 is a cost of at most 10 % for durable puts and hot gets.
 """
 
@@ -37,7 +37,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("program", help="the program `corering`")
     parser.add_argument("--dir", default=".", help="a directory on the disk to measure")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=8)
     parser.add_argument("--seconds", type=float, default=2)
     parser.add_argument("--keys", type=int, default=1_000_000)
     args = parser.parse_args()
@@ -48,7 +48,8 @@ def main() -> None:
         for name, flags in CASES.items():
             command = [args.program, "bench", *flags.split(), "--keys", str(args.keys)]
             commands = (command, [*command, "--encryption-key-file", key])
-            rounds = [[rate(each, home, args.seconds) for each in commands] for _ in range(args.rounds)]
+            orders = [(-1) ** number for number in range(args.rounds)]
+            rounds = [[rate(each, home, args.seconds) for each in commands[::order]][::order] for order in orders]
             plain, encrypted = (statistics.median(pair[side] for pair in rounds) for side in (0, 1))
             costs = ", ".join(f"{1 - after / before:.0%}" for before, after in rounds)
             print(f"| {name} | {plain:,.0f} | {encrypted:,.0f} | {1 - encrypted / plain:.1%} | {costs} |", flush=True)
