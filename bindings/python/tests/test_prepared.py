@@ -83,6 +83,7 @@ def test_a_reader_who_knows_of_a_decision_never_sees_the_state_before_it(db: cor
     with ThreadPoolExecutor() as pool:
         coordinator = pool.submit(coordinate)
         while not coordinator.done():
+            time.sleep(0.0001)  # Leaves the interpreter lock to the coordinator.
             known = decided[0]
             with contextlib.suppress(corering.BusyError):
                 assert int(db.get(b"b", b"0")) >= known
@@ -117,6 +118,14 @@ def prepare(server: Server, name: str, key: str) -> None:
         assert client.execute_command("TX.PREPARE", tx, name) == "OK"
 
 
+def answers(server: Server) -> bool:
+    """An open port proves nothing after a restart: a killed server's listener lingers for a moment."""
+    try:
+        return bool(server.command("PING"))
+    except redis.ConnectionError:
+        return False
+
+
 def metrics(port: int) -> list[float]:
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port)) as connection:
         connection.request("GET", "/metrics")
@@ -130,6 +139,7 @@ def test_commands_wait_for_a_transaction_that_survived_a_kill(tmp_path: Path) ->
         prepare(server, "t", "k")
         server.kill()
         server.start()
+        until(lambda: answers(server))
         with pytest.raises(redis.exceptions.TryAgainError, match="prepared"):
             server.command("FLUSHALL")
         [listed], [count, age] = server.command("TX.PREPARED"), metrics(port)
