@@ -21,7 +21,8 @@ use serde_json::{Value, json};
 use super::directory_lock::DirectoryLock;
 use super::identity::{hex, unhex};
 
-const NEEDS_KEY: &str = "the cluster is encrypted: start this node with the same encryption-key-file";
+const NEEDS_KEY: &str =
+    "the cluster is encrypted: start this node with an empty directory and the same encryption-key-file";
 const NOT_ENCRYPTED: &str =
     "the cluster is not encrypted: start this node with an empty directory and no encryption key";
 

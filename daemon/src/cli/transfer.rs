@@ -151,6 +151,7 @@ pub fn run_export(matches: &ArgMatches) -> Result<(), Failure> {
     if path.as_os_str() == "-" {
         return files::export(&settings, &mut io::stdout()).and_then(|_| io::stdout().flush().map_err(failed));
     }
+    crate::directories::refuse_inside_backup(path)?;
     if path.exists() {
         return Err(file_error(exit::USAGE, path, "it exists already"));
     }

@@ -49,7 +49,7 @@ pub async fn wait(session: &mut Session, entry: &CommandEntry, request: Request<
 }
 
 fn lists_keys(entry: &CommandEntry) -> bool {
-    matches!(entry.full_name.as_str(), "scan" | "keys" | "randomkey" | "dbsize")
+    matches!(entry.full_name.as_str(), "scan" | "keys" | "randomkey" | "dbsize" | "sync")
 }
 
 #[cold]
@@ -66,6 +66,7 @@ fn is_blocked(intents: &IntentSet, session: &Session, entry: &CommandEntry, requ
         "read" => unwrap_read(request).is_ok_and(|(_, entry, inner)| blocks(entry, inner)),
         "flushdb" => intents.blocks_writes_in(&ScanRange::all(keyspace)),
         "flushall" => (0..DATABASES).any(|database| intents.blocks_writes_in(&ScanRange::all(Keyspace(database)))),
+        "sync" => (0..DATABASES).any(|database| intents.blocks_scan(&ScanRange::all(Keyspace(database)), clock)),
         _ if lists_keys(entry) => intents.blocks_scan(&ScanRange::all(keyspace), clock),
         // A transaction conflicts instead. The names of locks, queues and sagas are not keys.
         name if name.starts_with("tx.") || name.starts_with("lock.") => false,

@@ -21,6 +21,8 @@ use corering_exec::exit::Failure;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use crate::command::transfer::loader::is_incomplete;
+
 /// The maximum length of a path.
 const PATH_LEN_MAX: u64 = 4096;
 /// Allows the backup to replace that of another database. No path contains a zero byte.
@@ -103,6 +105,10 @@ fn handle_request(mut client: UnixStream, source: &BackupSource) -> io::Result<(
 pub fn create_backup(engine: &Engine, dest: &Path, options: BackupOptions) -> Result<Backup, Failure> {
     if !dest.is_absolute() {
         return Err(Failure::usage(format!("{}: the backup directory must be an absolute path", dest.display())));
+    }
+    // A damaged block does not prevent a backup.
+    if is_incomplete(&engine.client()).unwrap_or(false) {
+        return Err(Failure::usage("the database holds only a part of an import, or of its source's snapshot"));
     }
     let backup = engine.backup_with(dest, options).wait()?;
     let report = backup.report;

@@ -24,7 +24,7 @@ use corering_types::key::rdb_export;
 use super::process_state::ProcessState;
 use crate::command::functions::load_stored_libraries;
 use crate::command::transfer::follow::stored_source;
-use crate::command::transfer::loader::{LoadError, Loader, has_keys, is_incomplete};
+use crate::command::transfer::loader::{LoadError, Loader, has_keys, is_incomplete, refuse_prepared};
 use crate::connection::shared::Shared;
 use crate::directories;
 use crate::logging::LevelHandle;
@@ -77,7 +77,8 @@ fn check_empty(shared: &Shared) -> Result<(), Failure> {
     let (client, dir, functions) = (shared.engine.client(), shared.engine.path().display(), &shared.scripts.functions);
     flush::finish_interrupted(&client)?;
     load_stored_libraries(&client, functions)?;
-    if stored_source(&client)?.is_some() {
+    refuse_prepared(&client)?;
+    if stored_source(&shared.engine)?.is_some() {
         return Err(Failure::usage(format!("{dir} follows another server; end that with REPLICAOF NO ONE")));
     }
     if !is_incomplete(&client)? && (has_keys(&client)? || !functions.libraries().is_empty()) {
@@ -153,6 +154,7 @@ pub fn export(settings: &Settings, out: &mut dyn Write) -> Result<(u64, &'static
         _ => error.into(),
     })?;
     let (client, functions) = (engine.client(), Functions::default());
+    refuse_prepared(&client)?;
     if is_incomplete(&client)? {
         return Err(Failure::usage(format!("{} holds only a part of an import", settings.dir.display())));
     }

@@ -24,7 +24,13 @@ const NO_REPLICAS: CommandError = CommandError::fixed(
 /// Checks a client's command while the server follows a source.
 pub fn admit_at_replica(session: &Session, entry: &CommandEntry) -> CommandResult {
     let command = entry.command;
-    if command.flags.has(Flags::WRITE) || matches!(entry.full_name.as_str(), "calls" | "cluster|start" | "tx.commit") {
+    // A prepare that raced with `REPLICAOF` must stay resolvable.
+    if matches!(command.name, "tx.prepared" | "tx.commitprepared" | "tx.rollbackprepared") {
+        return Ok(());
+    }
+    if command.flags.has(Flags::WRITE)
+        || matches!(entry.full_name.as_str(), "calls" | "cluster|start" | "tx.commit" | "tx.prepare")
+    {
         return Err(CommandError::fixed("READONLY You can't write against a read only replica."));
     }
     let needs_no_data = command.flags.has(Flags::LOADING)
@@ -84,6 +90,11 @@ pub fn replconf(session: &mut Session, request: Request<'_>) -> CommandResult {
         match option.to_ascii_lowercase().as_slice() {
             b"capa" | b"version" => {}
             b"rdb-only" => session.info().set(ClientFlags::WANTS_SNAPSHOT, value == b"1"),
+            b"rdb-filter-only" => {
+                return Err(CommandError::fixed(
+                    "ERR an export cannot be filtered; FUNCTION DUMP returns the functions",
+                ));
+            }
             _ => return Err(NO_REPLICAS),
         }
     }
@@ -103,7 +114,8 @@ pub fn sync<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Com
             return Err(NO_REPLICAS);
         }
         let libraries: Vec<_> = session.scripts().functions.libraries().values().map(|it| it.source.clone()).collect();
-        let (client, is_for_valkey) = (session.client().clone(), session.settings().exports_for_valkey);
+        // The command has waited for the intents that stood when it arrived.
+        let (client, is_for_valkey) = (session.client().ignoring_intents(), session.settings().exports_for_valkey);
         let (mut sender, mut chunks) = mpsc::channel(2);
         let exporting = on_own_thread(move || {
             Ok(export(&client, &libraries, is_for_valkey, &mut |chunk| {

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use corering_engine::{Client, Error};
+use corering_engine::{Engine, Error};
 use corering_exec::exit::Failure;
 use corering_rdb::ReadError;
 use corering_rdb::aof::Commands;
@@ -20,13 +20,17 @@ use crate::connection::registry::ClientFlags;
 use crate::connection::replica::{LinkState, LinkStatus};
 use crate::connection::shared::Shared;
 
-const SOURCE_KEY: &[u8] = b"transfer source";
 const SKIP_OPTION: &str = "`replica-skip-unsupported yes`";
 const INFO_BYTES_MAX: usize = 1 << 20;
 
+/// A restored backup has another id, so it does not follow the source, which would replace its keys.
+fn source_key(engine: &Engine) -> Vec<u8> {
+    format!("transfer source {}", engine.report().db_id).into_bytes()
+}
+
 /// The host and port that this database follows.
-pub fn stored_source(client: &Client) -> Result<Option<(String, u16)>, Error> {
-    client.get_with(METADATA, SOURCE_KEY, |found| {
+pub fn stored_source(engine: &Engine) -> Result<Option<(String, u16)>, Error> {
+    engine.client().get_with(METADATA, &source_key(engine), |found| {
         let (host, port) = str::from_utf8(found?.bytes).ok()?.rsplit_once(' ')?;
         Some((host.to_owned(), port.parse().ok()?))
     })
@@ -36,7 +40,7 @@ pub fn stored_source(client: &Client) -> Result<Option<(String, u16)>, Error> {
 pub fn resume(shared: &Arc<Shared>) -> Result<(), Failure> {
     let client = shared.engine.client();
     shared.replica.is_incomplete.store(loader::is_incomplete(&client)?, Ordering::Release);
-    match stored_source(&client)? {
+    match stored_source(&shared.engine)? {
         Some((host, port)) => spawn(shared, &mut shared.replica.thread.lock(), host, port),
         None if shared.replica.is_incomplete() => {
             Err(Failure::usage("an import into this directory was interrupted; run `corering import` again"))
@@ -52,7 +56,9 @@ pub fn start(shared: &Arc<Shared>, host: String, port: u16) -> Result<bool, Fail
     if shared.replica.status.lock().as_ref().is_some_and(is_same) {
         return Ok(false);
     }
-    shared.engine.client().put(METADATA, SOURCE_KEY, format!("{host} {port}").as_bytes(), SYNCED).wait()?;
+    let client = shared.engine.client();
+    loader::refuse_prepared(&client)?;
+    client.put(METADATA, &source_key(&shared.engine), format!("{host} {port}").as_bytes(), SYNCED).wait()?;
     shared.replica.join(&mut thread);
     spawn(shared, &mut thread, host, port).map(|()| true)
 }
@@ -69,7 +75,7 @@ pub fn promote(shared: &Arc<Shared>) -> Result<(), Failure> {
         loader.discard().map_err(|error| loader.failure(error, SKIP_OPTION))?;
     }
     client.sync().wait()?;
-    client.delete(METADATA, SOURCE_KEY, SYNCED).wait()?;
+    client.delete(METADATA, &source_key(&shared.engine), SYNCED).wait()?;
     client.hold_clock(None);
     *replica.status.lock() = None;
     replica.is_active.store(false, Ordering::Release);

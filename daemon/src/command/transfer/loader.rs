@@ -57,6 +57,12 @@ pub fn is_incomplete(client: &Client) -> Result<bool, Error> {
     client.get_with(METADATA, INCOMPLETE_KEY, |found| found.is_some())
 }
 
+/// The keys of a prepared transaction can be neither read nor replaced.
+pub fn refuse_prepared(client: &Client) -> Result<(), Failure> {
+    let Some(name) = client.intents().list().next().map(|prepared| quoted(&prepared.name)) else { return Ok(()) };
+    Err(Failure::usage(format!("the transaction {name} is prepared; commit or roll back those that TX.PREPARED lists")))
+}
+
 pub fn has_keys(client: &Client) -> Result<bool, Error> {
     let snapshot = client.snapshot()?;
     (0..DATABASES).map(Keyspace).try_fold(false, |found, keyspace| {
@@ -100,6 +106,7 @@ impl Loader {
         if self.has_begun {
             return Ok(());
         }
+        refuse_prepared(&self.client).map_err(LoadError::Failed)?;
         self.client.put(METADATA, INCOMPLETE_KEY, b"", SYNCED).wait()?;
         self.shared.replica.is_incomplete.store(true, Ordering::Release);
         (self.has_begun, self.keys, self.libraries, self.unsupported) = (true, 0, 0, BTreeMap::new());

@@ -9,7 +9,7 @@ use corering_resp::Value;
 
 use super::{SERVERS, assert_contents, contents, fill, info, start_redis};
 use crate::common::client::{REPLY_TIMEOUT, encode};
-use crate::common::{Client, Server, until};
+use crate::common::{Client, Server, corering, until};
 
 fn catch_up(replica: &mut Client, source: &mut Client) {
     until("the replica has caught up", || {
@@ -169,4 +169,37 @@ fn a_crash_in_any_state_never_serves_a_part_of_a_snapshot() {
     assert!(server.client().text("INCR k").starts_with("READONLY"));
     server.client().ok("REPLICAOF NO ONE");
     assert_eq!(restart(server).client().integer("INCR k"), 2);
+}
+
+#[test]
+fn a_backup_has_no_partial_snapshot_and_its_restore_does_not_follow() {
+    let (home, server) = (tempfile::tempdir().unwrap(), Server::standalone(&[]));
+    let [backup, restored] = ["backup", "restored"].map(|name| home.path().join(name).display().to_string());
+    let back_up = || corering(&["backup", server.dir().to_str().unwrap(), &backup]);
+    server.client().ok("SET old 1");
+    let source = ScriptedSource::followed_by(&mut server.client());
+    assert!(back_up().status.success());
+    let _loading = source.answer("-1", &SNAPSHOT[..SNAPSHOT.len() - 1]);
+    until("the load begins", || server.client().text("GET old").starts_with("LOADING"));
+    assert!(String::from_utf8_lossy(&back_up().stderr).contains("only a part"));
+    for command in ["SAVE", "BGSAVE"] {
+        assert!(server.client().text(command).starts_with("LOADING"));
+    }
+    assert!(corering(&["restore", &backup, &restored]).status.success());
+    assert_eq!(Server::start_in(restored.as_ref(), &[]).client().integer("INCR old"), 2);
+}
+
+#[test]
+fn a_prepared_transaction_prevents_following_and_delays_an_export() {
+    let (server, source) = (Server::standalone(&[]), TcpListener::bind("127.0.0.1:0").unwrap());
+    let (mut client, mut exporter) = (server.client(), server.client());
+    let id = client.text("TX.BEGIN");
+    client.ok(&format!("TX.SET {id} k v"));
+    client.ok(&format!("TX.PREPARE {id} first"));
+    let follow = format!("REPLICAOF 127.0.0.1 {}", source.local_addr().unwrap().port());
+    assert!(client.text(&follow).contains("first"));
+    exporter.ok("REPLCONF rdb-only 1");
+    assert!(exporter.text("SYNC").starts_with("TRYAGAIN"));
+    assert_eq!(client.integer("TX.ROLLBACKPREPARED first"), 1);
+    client.ok(&follow);
 }
