@@ -75,10 +75,16 @@ fn the_expiry_tables_stay_within_the_memory_limit() {
     // unbounded table would take.
     let start = |more: &[&str]| Server::start_with_env(&[("MIMALLOC_PURGE_DELAY", "0")], &flags("16mb", more));
     let (fields, keys) = (start(&[]), start(&["--notify-keyspace-events", "Ex"]));
-    let grown = growth_by(&fields, COMMANDS, |nth| format!("HSETEX {nth}{padding} PXAT {IN_FUTURE_MS} FIELDS 1 a 1"));
-    assert!(grown < 40, "{grown} MiB for fields");
-    let grown = growth_by(&keys, COMMANDS, |nth| format!("SET {nth}{padding} 1 PXAT {IN_FUTURE_MS}"));
-    assert!(grown < 40, "{grown} MiB for keys");
+    for (server, name, arguments) in [
+        (fields, "HSETEX", format!("PXAT {IN_FUTURE_MS} FIELDS 1 a 1")),
+        (keys, "SET", format!("1 PXAT {IN_FUTURE_MS}")),
+    ] {
+        let before = anonymous_bytes(server.pid());
+        growth_by(&server, COMMANDS, |nth| format!("{name} {nth}{padding} {arguments}"));
+        // The tables keep their entries, whereas the peak also counts flushes and compactions.
+        server.client().ok("SAVE");
+        until(&format!("less than 24 MiB remain after {name}"), || anonymous_bytes(server.pid()) < before + 24 * MIB);
+    }
 }
 
 /// Compaction runs continuously, and must not keep flushed memtables alive.
