@@ -11,6 +11,7 @@ pub mod cli;
 pub mod command;
 pub mod connection;
 mod directories;
+mod lock_replies;
 pub mod logging;
 pub mod process;
 pub mod server;

@@ -11,7 +11,7 @@ use corering_exec::exit::{self, Failure};
 use corering_resp::{Protocol, Reply, ReplyReader, Value};
 use serde_json::json;
 
-use crate::command::lock::locks::LockWriter;
+use crate::lock_replies::LockWriter;
 
 const PAGE_LEN: usize = 1000;
 
