@@ -130,11 +130,16 @@ impl Client {
         Ok(())
     }
 
-    #[inline]
-    pub(super) fn with_intents<T>(&self, take_snapshot: impl Fn() -> T) -> (T, IntentSet) {
-        match self.intent_index() {
-            Some(intents) => intents.with_snapshot(take_snapshot),
-            None => (take_snapshot(), IntentSet::default()),
+    /// Takes a snapshot with the intents that stand at its moment.
+    #[inline(always)]
+    pub(super) fn with_intents<T>(&self, take_snapshot: impl Fn(IntentSet) -> T) -> T {
+        let index = self.intent_index();
+        loop {
+            let prepares = index.map(Intents::prepares);
+            let snapshot = take_snapshot(index.map(Intents::current).unwrap_or_default());
+            if index.map(Intents::prepares) == prepares {
+                return snapshot;
+            }
         }
     }
 

@@ -55,10 +55,13 @@ impl Snapshot {
         Ok(())
     }
 
+    #[inline(always)]
     fn check_scan_intents(&self, range: &ScanRange, clock: &dyn Clock) -> Result<()> {
-        if self.intents.is_empty() {
-            return Ok(());
-        }
+        if self.intents.is_empty() { Ok(()) } else { self.refuse_held_range(range, clock) }
+    }
+
+    #[cold]
+    fn refuse_held_range(&self, range: &ScanRange, clock: &dyn Clock) -> Result<()> {
         // A resolve holds all shards, so none shows a later commit before it.
         let held = range.bounds().and_then(|range| self.intents.held_against_scan(&range, self.version(), clock));
         held.map_or(Ok(()), |key| Err(Error::Tx(TxError::Kept { key: key.into() })))
@@ -318,8 +321,7 @@ impl Client {
     /// Takes a snapshot of what is visible on all shards at one moment, including all acknowledged
     /// writes. It never waits.
     pub(super) fn visible_view(&self) -> Snapshot {
-        let (registered, intents) = self.with_intents(|| self.register_visible());
-        Snapshot { registered, intents }
+        self.with_intents(|intents| Snapshot { registered: self.register_visible(), intents })
     }
 
     fn register_visible(&self) -> RegisteredSnapshot {
@@ -352,12 +354,15 @@ impl Client {
             // All shards have the same watermark.
             return Ok((self.view()?, Vec::new()));
         }
-        let (registered, intents) = self.with_intents(|| self.shared.snapshots.register(&*self.shared.clock));
+        let snapshot = self.with_intents(|intents| Snapshot {
+            registered: self.shared.snapshots.register(&*self.shared.clock),
+            intents,
+        });
         self.check_open()?;
-        let at = registered.newest();
+        let at = snapshot.version();
         let unsettled = self.shared.shards.iter().filter(|handle| !handle.view.is_settled(at));
         let waits = unsettled.map(fence).collect();
-        Ok((Snapshot { registered, intents }, waits))
+        Ok((snapshot, waits))
     }
 
     /// Scans `range` in a snapshot, in key order across all shards.

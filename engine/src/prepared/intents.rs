@@ -203,16 +203,10 @@ impl Intents {
         IntentSet(self.holders.load_full())
     }
 
-    /// Takes a snapshot, and the intents that stood at that moment.
-    #[inline]
-    pub fn with_snapshot<T>(&self, take: impl Fn() -> T) -> (T, IntentSet) {
-        loop {
-            let (prepares, intents) = (self.prepares.load(SeqCst), self.current());
-            let snapshot = take();
-            if self.prepares.load(SeqCst) == prepares {
-                return (snapshot, intents);
-            }
-        }
+    /// Changes with each prepare.
+    #[inline(always)]
+    pub fn prepares(&self) -> u64 {
+        self.prepares.load(SeqCst)
     }
 
     fn update(&self, change: impl FnOnce(&mut Vec<Arc<Holder>>)) {
