@@ -25,6 +25,7 @@ class NoThreads(concurrent.futures.ThreadPoolExecutor):
         raise AssertionError("a call left the event loop's thread")
 
 
+@pytest.mark.backends("directory")
 def test_writes_sessions_and_releases_use_the_queue(db: corering.Database) -> None:
     async def test(adb: aio.AsyncDatabase) -> None:
         asyncio.get_running_loop().set_default_executor(NoThreads())

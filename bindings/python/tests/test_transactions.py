@@ -356,6 +356,8 @@ def test_a_task_cancelled_during_commit_looks_up_the_outcome(db: corering.Databa
             # One loop iteration takes the task to its commit. The result, if any, arrives after the cancellation.
             task = asyncio.create_task(adb.transact(writes))
             await asyncio.sleep(0)
+            while db._remote and not begun:  # It begins in another thread.
+                await asyncio.sleep(0)
             assert [tx.open for tx in begun] == [False]
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
