@@ -144,11 +144,18 @@ fn a_cluster_stores_no_plaintext_through_rotation_rebuild_and_failover() {
     let backup = text(&home.path().join("backup"));
     until("the node makes a backup", || corering(&["backup", &dirs[2], &backup]).status.success());
     run(&["check", &backup, FLAG, &new]);
-    cluster.await_voters(NODES);
+    // Until the change of voters is complete, the lost replica counts, and no other node may fail.
+    let address = format!("127.0.0.1:{}", cluster.port(2));
+    until("the rebuilt node leads", || {
+        let _ = cluster.run(&["cluster", "lead", &address]);
+        cluster.leader() == 2
+    });
+    write(&mut Client::connect(cluster.port(2)), 2);
+    verify(&mut Client::connect(cluster.port(2)), 3);
     let leader = cluster.leader();
     cluster.nodes[leader].take().unwrap().kill();
     until("another node leads", || cluster.leader() != leader);
-    write(&mut Client::connect(cluster.port(cluster.leader())), 2);
+    write(&mut Client::connect(cluster.port(cluster.leader())), 3);
     let survivor = cluster.leader();
     cluster.nodes.iter_mut().flatten().for_each(Server::kill);
     assert_eq!(dirs.each_ref().map(leaks).concat() + &leaks(&backup), "");
@@ -157,7 +164,7 @@ fn a_cluster_stores_no_plaintext_through_rotation_rebuild_and_failover() {
     run(&["stat", &dirs[survivor], FLAG, key]);
     refuse(&["cluster", "alone", &dirs[survivor]], "no key was given");
     run(&["cluster", "alone", &dirs[survivor], FLAG, key]);
-    verify(&mut Server::start_in(dirs[survivor].as_ref(), &[FLAG, key]).client(), 3);
+    verify(&mut Server::start_in(dirs[survivor].as_ref(), &[FLAG, key]).client(), 4);
 }
 
 #[test]
