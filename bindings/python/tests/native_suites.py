@@ -29,7 +29,7 @@ def test_suite(name: str, tmp_path: Path) -> None:
     served: dict[str, Union[Server, Cluster]] = {}
     environment = {**os.environ, "LD_PRELOAD": str(BUILT / "backend.so")}
     pipe = subprocess.PIPE
-    with contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as stack, contextlib.ExitStack() as servers:
         program = subprocess.Popen([BUILT / name, tmp_path], cwd=tmp_path, env=environment, stdin=pipe, stdout=pipe, text=True)
         stack.enter_context(program)
         assert program.stdout is not None
@@ -37,10 +37,13 @@ def test_suite(name: str, tmp_path: Path) -> None:
         for line in program.stdout:
             if line.startswith("open "):
                 path, home = line, tmp_path / f"served-{len(served)}"
+                if name == "embedded.cpp.test" and path not in served:
+                    # It uses a dozen databases in turn, too many to keep running.
+                    servers.close()
                 if BACKEND == "server" and path not in served:
-                    served[path] = stack.enter_context(contextlib.closing(Server(home)))
+                    served[path] = servers.enter_context(contextlib.closing(Server(home)))
                 elif BACKEND == "cluster" and path not in served:
-                    served[path] = stack.enter_context(cluster(home))
+                    served[path] = servers.enter_context(cluster(home))
                 if name == "cursors.c.test" and served:
                     seed_collections(served[path].url)
                 elif name == "cursors.c.test":
