@@ -11,6 +11,7 @@ from .errors import check
 from .ranges import Bounds, Selection
 from .scanning import Scan
 from .settings import RAISES, Buffer, BytesLike, Condition, Entries, Estimate, FullEntry, NamedKeyspace, PutIf, Span, Value, as_bytes
+from .updates import take_results
 from .watching import Watch
 
 if TYPE_CHECKING:
@@ -42,10 +43,7 @@ def open_keyspace(db: Database, name: Union[str, BytesLike], must_exist: bool, m
 def list_keyspaces(db: Any) -> list[str]:
     value = ffi.new("corering_value *")
     check(lib.corering_keyspace_list(db, value))
-    try:
-        data: bytes = ffi.buffer(value.data, value.len)[:] if value.len else b""
-    finally:
-        lib.corering_value_free(value)
+    data = take_results(value)
     names, at = [], 0
     while at < len(data):
         end = at + 1 + data[at]

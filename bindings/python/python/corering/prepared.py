@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from ._native import ffi, lib
-from .calls import Name
+from .calls import Name, time_of
 from .errors import check
 from .keyspaces import encode_name
+from .updates import take_results
 
 _ENTRY = struct.Struct("=QB")
 
@@ -26,16 +27,13 @@ class PreparedTransaction:
 def list_prepared(db: Any) -> list[PreparedTransaction]:
     value = ffi.new("corering_value *")
     check(lib.corering_prepared_list(db, value))
-    try:
-        data: bytes = ffi.buffer(value.data, value.len)[:] if value.len else b""
-    finally:
-        lib.corering_value_free(value)
+    data = take_results(value)
     found, at = [], 0
     while at < len(data):
         unix_ms, length = _ENTRY.unpack_from(data, at)
         at += _ENTRY.size + length
         name = data[at - length : at].decode("utf-8", "surrogateescape")
-        found.append(PreparedTransaction(name, datetime.datetime.fromtimestamp(unix_ms / 1000, datetime.timezone.utc)))
+        found.append(PreparedTransaction(name, time_of(unix_ms)))
     return found
 
 

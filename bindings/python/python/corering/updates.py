@@ -46,7 +46,7 @@ def resolve(updates: list[Deferred[Any]], results: Optional[bytes]) -> None:
 
 
 def take_results(value: Any) -> bytes:
-    """Copies and frees the corering_value that holds the results of a commit."""
+    """Copies and frees the corering_value that holds the results of a commit or a listing."""
     if not value.owner:
         return b""
     try:
