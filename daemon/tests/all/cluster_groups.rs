@@ -10,24 +10,24 @@ use crate::common::cluster::Cluster;
 use crate::common::{Client, Server, SetOnDrop, corering, until};
 
 /// One for each quarter of the slots, in order.
-const TAGS: [&str; 4] = ["b", "c", "d", "a"];
+pub const TAGS: [&str; 4] = ["b", "c", "d", "a"];
 
 /// Fifteen unoptimized replicas need a longer `CORERING_TEST_FAILOVER_MS` on a busy machine.
-fn three_nodes() -> Cluster {
+pub fn three_nodes() -> Cluster {
     let failover: &str = std::env::var("CORERING_TEST_FAILOVER_MS").unwrap_or("1500".to_owned()).leak();
     Cluster::new(vec!["--groups-per-node", "1", "--segment-bytes", "1mb", "--failover", failover].leak())
 }
 
-fn admin(cluster: &Cluster, args: &[&str]) -> String {
+pub fn admin(cluster: &Cluster, args: &[&str]) -> String {
     cluster.run(&[&["cluster"], args].concat()).unwrap_or_else(|error| panic!("{args:?}: {error}\n{}", cluster.logs()))
 }
 
-fn grow(cluster: &Cluster) {
+pub fn grow(cluster: &Cluster) {
     admin(cluster, &["grow"]);
     assert!(admin(cluster, &["balance"]).contains("balanced, with 4 groups"));
 }
 
-fn text(value: &Value) -> String {
+pub fn text(value: &Value) -> String {
     match value {
         Value::Array(items) => Vec::from_iter(items.iter().map(text)).join(" "),
         Value::Integer(number) => number.to_string(),
@@ -38,7 +38,7 @@ fn text(value: &Value) -> String {
 
 /// Each line is a command, `=>`, and its reply. A reply that ends with `…` is a prefix.
 #[track_caller]
-fn expect(client: &mut Client, lines: &str) {
+pub fn expect(client: &mut Client, lines: &str) {
     for (command, expected) in lines.lines().filter_map(|line| line.trim().split_once(" => ")) {
         let reply = text(&client.cmd(command));
         assert!(
@@ -48,7 +48,7 @@ fn expect(client: &mut Client, lines: &str) {
     }
 }
 
-fn scan(client: &mut Client) -> BTreeSet<String> {
+pub fn scan(client: &mut Client) -> BTreeSet<String> {
     let (mut keys, mut cursor) = (BTreeSet::new(), "0".to_owned());
     loop {
         let reply = text(&client.cmd(&format!("SCAN {cursor} COUNT 7")));
