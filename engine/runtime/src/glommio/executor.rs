@@ -46,7 +46,7 @@ impl Executor for ShardExecutor {
     }
 
     fn weigh_background(&self, weight: Arc<AtomicU32>) {
-        self.background.set_source(weight);
+        self.background.add_source(weight);
     }
 
     fn io(&self, file: &Arc<dyn File>, op: IoOp) -> LocalFuture<'static, IoDone> {

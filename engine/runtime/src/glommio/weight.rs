@@ -17,17 +17,20 @@ const PERIOD: Duration = Duration::from_millis(1);
 /// 1000.
 #[derive(Default)]
 pub struct BackgroundWeight {
-    source: RefCell<Option<Arc<AtomicU32>>>,
+    /// One for each shard on the thread. The highest applies.
+    sources: RefCell<Vec<Arc<AtomicU32>>>,
 }
 
 impl BackgroundWeight {
-    pub fn set_source(&self, weight: Arc<AtomicU32>) {
-        *self.source.borrow_mut() = Some(weight);
+    pub fn add_source(&self, weight: Arc<AtomicU32>) {
+        let mut sources = self.sources.borrow_mut();
+        sources.retain(|source| Arc::strong_count(source) > 1);
+        sources.push(weight);
     }
 
     pub fn get(&self) -> u64 {
-        let source = self.source.borrow();
-        let weight = source.as_ref().map_or(BACKGROUND_WEIGHT, |weight| weight.load(Ordering::Relaxed));
+        let sources = self.sources.borrow();
+        let weight = sources.iter().map(|weight| weight.load(Ordering::Relaxed)).max().unwrap_or(BACKGROUND_WEIGHT);
         // A weight of zero would starve the background.
         u64::from(weight.max(1))
     }

@@ -12,6 +12,7 @@ mod map_lock;
 mod owner;
 mod region;
 mod scratch;
+mod shard_pool;
 pub(crate) mod sys;
 
 use std::any::Any;
@@ -20,7 +21,9 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
+pub use crate::glommio::{BlockingJobs, SharedThread};
 pub use clock::SystemClock;
+pub use shard_pool::ShardPool;
 pub use sys::{allowed_processors, set_realtime_priority, set_thread_affinity};
 
 pub(crate) use file::{HostFile, TRANSFER_BYTES_MAX, read_hit_eof, zero_write_error};
@@ -52,6 +55,7 @@ pub struct Machine {
     backends: Arc<BackendTracker>,
     /// The scope in which the host was created. Its threads run in it.
     log: LogScope,
+    shard_pool: Option<Arc<ShardPool>>,
 }
 
 impl Machine {
@@ -65,6 +69,7 @@ impl Machine {
             fs,
             backends: Arc::default(),
             log: LogScope::current(),
+            shard_pool: None,
         })
     }
 
@@ -85,7 +90,14 @@ impl Machine {
             fs: Arc::new(fs),
             backends: Arc::default(),
             log: LogScope::current(),
+            shard_pool: None,
         })
+    }
+
+    /// Runs the shards on the threads of `pool`, which must outlive the engine.
+    #[must_use]
+    pub fn with_shard_pool(self, pool: Arc<ShardPool>) -> Machine {
+        Machine { shard_pool: Some(pool), ..self }
     }
 
     /// Starts a non-shard thread with the same kind of executor as a shard.
@@ -115,6 +127,7 @@ impl Machine {
             fs: Arc::new(fs),
             backends: Arc::default(),
             log: LogScope::current(),
+            shard_pool: None,
         }
     }
 }
@@ -176,7 +189,10 @@ impl Host for Machine {
         let (disk, backends) = (self.disk.clone(), Arc::clone(&self.backends));
         let name = format!("corering-{shard}");
         let config = ThreadConfig { shard, name, processor, processors: self.processors(), disk, backends };
-        self.log.run(|| start_thread(config, main))
+        self.log.run(|| match &self.shard_pool {
+            Some(pool) => pool.start(config, main),
+            None => start_thread(config, main),
+        })
     }
 
     fn start_worker(&self, name: &str, main: ShardMain) -> Result<Box<dyn ShardThread>> {

@@ -6,6 +6,7 @@ mod measure;
 mod net;
 mod processes;
 mod seccomp;
+mod shard_pool;
 
 use std::path::Path;
 use std::rc::Rc;
