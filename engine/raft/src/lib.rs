@@ -51,7 +51,7 @@ use corering_runtime::{Clock, Executor, LocalFuture};
 
 pub use self::feature_level::FeatureLevel;
 pub use self::group_time::CLOCK_SKEW_MS_MAX;
-pub use self::node::{RaftNode, RaftOptions};
+pub use self::node::{RaftNode, RaftOptions, RaftTasks};
 pub use self::protocol::Algorithm;
 pub use self::store::Bootstrap;
 

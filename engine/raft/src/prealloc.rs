@@ -8,9 +8,10 @@
 //! A short write into space that is only reserved takes twice as long, because the file system must
 //! update its metadata. A file that is created in advance is therefore filled with zeros.
 
-use std::cell::Cell;
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use corering_base::error::{Error, Result};
@@ -36,7 +37,7 @@ pub struct SegmentPool {
 struct Preallocation {
     created: Pending<PreallocatedSegment>,
     /// Set to stop the zero fill.
-    stop_fill: Rc<Cell<bool>>,
+    stop_fill: Arc<AtomicBool>,
 }
 
 impl SegmentPool {
@@ -50,9 +51,9 @@ impl SegmentPool {
         if self.in_progress.is_some() || !self.ready.is_empty() {
             return;
         }
-        let ((completer, created), stop_fill) = (pending(None), Rc::new(Cell::new(!with_zeros)));
+        let ((completer, created), stop_fill) = (pending(None), Arc::new(AtomicBool::new(!with_zeros)));
         let (dir, task_executor, sequence, should_stop) =
-            (self.dir.clone(), Rc::clone(executor), self.next_sequence, Rc::clone(&stop_fill));
+            (self.dir.clone(), Rc::clone(executor), self.next_sequence, Arc::clone(&stop_fill));
         let task =
             async move { completer.complete(create_segment(&dir, &task_executor, sequence, &should_stop).await) };
         executor.spawn(TaskClass::Foreground, Box::pin(task));
@@ -63,7 +64,7 @@ impl SegmentPool {
     /// Stops the zero fill, and waits until no file is being written.
     pub async fn finish_preallocation(&mut self) {
         let Some(Preallocation { created, stop_fill }) = self.in_progress.take() else { return };
-        stop_fill.set(true);
+        stop_fill.store(true, Ordering::Relaxed);
         // An error is ignored here: it recurs when a file is needed.
         if let Ok(spare) = created.await {
             self.next_sequence = self.next_sequence.max(spare.sequence + 1);
@@ -108,11 +109,11 @@ async fn create_segment(
     dir: &SegmentDir,
     executor: &Rc<dyn Executor>,
     sequence: u64,
-    should_stop: &Cell<bool>,
+    should_stop: &AtomicBool,
 ) -> Result<PreallocatedSegment> {
     let spare = dir.preallocate(executor, sequence, 0).await?;
     let (mut offset, end) = (spare.written, spare.capacity + BLOCK as u64);
-    while offset < end && spare.written < spare.capacity && !should_stop.get() {
+    while offset < end && spare.written < spare.capacity && !should_stop.load(Ordering::Relaxed) {
         let len = usize::try_from(end - offset).map_or(ZERO_FILL_LEN, |left| left.min(ZERO_FILL_LEN));
         let buf = IoBuf::heap(AlignedBuf::zeroed(len), len);
         // The file is usable without the zeros.

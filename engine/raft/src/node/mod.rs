@@ -21,11 +21,12 @@ use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 use corering_base::event::Event as Flag;
 use corering_runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
-use corering_runtime::{Clock, Executor, Host, LocalFuture, TaskClass};
+use corering_runtime::{Clock, Executor, Host, LocalFuture};
 use parking_lot::Mutex;
 
 use self::peers::Peer;
 use self::startup::OpenedStore;
+pub use self::startup::RaftTasks;
 use super::disk_health::DiskHealth;
 use super::entry_index::EntryIndex;
 use super::events::EventCursor;
@@ -87,6 +88,8 @@ struct NodeShared {
     options: RaftOptions,
     /// By the boot clock.
     opened_at: u64,
+    /// No earlier process has run this replica, so none has supported a lease.
+    is_first_run: bool,
     quarantine: Option<Error>,
     lease: Lease,
     clock: Arc<GroupTime>,
@@ -164,6 +167,17 @@ impl RaftNode {
         executor: &Rc<dyn Executor>,
         options: RaftOptions,
     ) -> Result<RaftNode> {
+        let (node, tasks) = RaftNode::load(host, peers, options)?;
+        tasks.spawn(executor);
+        Ok(node)
+    }
+
+    /// The part of [`RaftNode::open`] that blocks on the disk. The tasks may run on another thread.
+    pub fn load(
+        host: &Arc<dyn Host>,
+        peers: Arc<dyn PeerTransport>,
+        options: RaftOptions,
+    ) -> Result<(RaftNode, RaftTasks)> {
         let (timeouts, clock) = (Timeouts::from_failover(options.failover), host.clock());
         let (mut store, record, log, commit_index, quarantine) = match startup::open(&host.fs(), options.segment_bytes)?
         {
@@ -229,6 +243,7 @@ impl RaftNode {
             id: record.id,
             options,
             opened_at,
+            is_first_run: record.no_vote_ns == 0 && quarantine.is_none(),
             quarantine,
             lease: Lease::default(),
             clock: Arc::new(GroupTime::new(clock)),
@@ -240,20 +255,13 @@ impl RaftNode {
             wake_events: Flag::default(),
             wake_ticker: Flag::default(),
         });
-        let (writer_shared, writer_executor) = (Arc::clone(&shared), Rc::clone(executor));
-        let write = async move {
-            if let Some(mut store) = store {
-                disk_tasks::run_writer(&writer_shared, writer_executor, &mut store).await;
-                store.close().await;
-            }
-            writer_shared.state.lock().is_writer_done = true;
-            writer_shared.wake_all();
-        };
-        executor.spawn(TaskClass::Foreground, Box::pin(write));
-        executor
-            .spawn(TaskClass::Foreground, Box::pin(disk_tasks::run_reader(Arc::clone(&shared), Rc::clone(executor))));
-        executor.spawn(TaskClass::Foreground, Box::pin(tick(Arc::clone(&shared), Rc::clone(executor))));
-        Ok(RaftNode { shared })
+        Ok((RaftNode { shared: Arc::clone(&shared) }, RaftTasks { shared, store }))
+    }
+
+    /// Lets a new group elect its first leader without an election timeout. Must be repeated, since
+    /// the other replicas may not run yet. Returns false once it has no effect.
+    pub fn hasten_first_election(&self) -> bool {
+        self.shared.is_first_run && self.shared.update(|state, now| state.raft.hasten_first_election(now))
     }
 
     /// Handles an incoming Raft frame. Any other frame is rejected without effect.

@@ -11,11 +11,13 @@
 //! A quarantined replica keeps its files until it hears from a leader, which has every committed
 //! entry. It is then replaced by a snapshot, under a new id.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
-use corering_runtime::Fs;
+use corering_runtime::{Executor, Fs, TaskClass};
 
+use super::{NodeShared, disk_tasks, tick};
 use crate::FeatureLevel;
 use crate::format::member::MemberRecord;
 use crate::protocol::{Consensus, Membership};
@@ -24,6 +26,31 @@ use crate::store::{RaftStore, RecoveredStore};
 pub(super) enum OpenedStore {
     Intact(Box<RecoveredStore>),
     Quarantined { record: Box<MemberRecord>, members: Membership, cause: Error },
+}
+
+/// The tasks of a node that was [loaded](super::RaftNode::load).
+pub struct RaftTasks {
+    pub(super) shared: Arc<NodeShared>,
+    pub(super) store: Option<RaftStore>,
+}
+
+impl RaftTasks {
+    pub fn spawn(self, executor: &Rc<dyn Executor>) {
+        let RaftTasks { shared, store } = self;
+        let (writer_shared, writer_executor) = (Arc::clone(&shared), Rc::clone(executor));
+        let write = async move {
+            if let Some(mut store) = store {
+                disk_tasks::run_writer(&writer_shared, writer_executor, &mut store).await;
+                store.close().await;
+            }
+            writer_shared.state.lock().is_writer_done = true;
+            writer_shared.wake_all();
+        };
+        executor.spawn(TaskClass::Foreground, Box::pin(write));
+        executor
+            .spawn(TaskClass::Foreground, Box::pin(disk_tasks::run_reader(Arc::clone(&shared), Rc::clone(executor))));
+        executor.spawn(TaskClass::Foreground, Box::pin(tick(shared, Rc::clone(executor))));
+    }
 }
 
 pub(super) fn open(fs: &Arc<dyn Fs>, segment_bytes: u64) -> Result<OpenedStore> {

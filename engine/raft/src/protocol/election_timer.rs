@@ -84,6 +84,11 @@ impl ElectionTimer {
         self.no_vote_until = self.no_vote_until.max(until);
     }
 
+    /// Only for a replica that has never heard from a leader.
+    pub fn allow_votes_from(&mut self, now: u64) {
+        self.no_vote_until = now;
+    }
+
     pub fn withholds_votes(&self, now: u64) -> bool {
         now < self.no_vote_until
     }

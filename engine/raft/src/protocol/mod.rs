@@ -103,6 +103,19 @@ impl Consensus {
         self.config().is_sole_voter(self.id()) && self.quorum_config().is_sole_voter(self.id())
     }
 
+    /// For a replica's first run only. Before the first term no lease exists, so it may vote at once.
+    /// The first member campaigns. Returns false after that time.
+    pub fn hasten_first_election(&mut self, now: u64) -> bool {
+        let is_new = self.term() == Term::default();
+        if is_new {
+            self.timer.allow_votes_from(now);
+            if self.config().members.first().is_some_and(|first| first.id == self.id()) {
+                self.timer.expire_within(0);
+            }
+        }
+        is_new
+    }
+
     /// After startup, withholds votes for this long: the lease of a leader that this replica
     /// followed may still be valid.
     pub fn withhold_votes(&mut self, now: u64, period: u64) {
