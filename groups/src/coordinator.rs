@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corering_engine::mailbox::Mailbox;
 use corering_engine::runtime::peers::FRAME_LEN_MAX;
@@ -22,12 +23,13 @@ use parking_lot::Mutex;
 
 use crate::canary::{Canary, planted};
 use crate::frames::{Call, TxnStep};
+use crate::run_ahead::{AHEAD_BYTES, RanAhead};
 use crate::tasks::{join_all, run_each};
 use crate::{CallError, CallResult, GroupId, Groups, Leader};
 
 const PREFIX: &[u8] = b"decision/";
 /// A command and its reply must each fit into a frame.
-const PAYLOAD_LEN_MAX: usize = FRAME_LEN_MAX - 1024;
+const PAYLOAD_LEN_MAX: usize = FRAME_LEN_MAX - 2 * AHEAD_BYTES;
 
 pub(crate) fn check_payload(bytes: Vec<u8>) -> CallResult {
     let too_long =
@@ -70,12 +72,13 @@ struct EndedTxn {
 ///
 /// After any error the attempt has had no effect, and must be dropped.
 pub struct Transaction {
-    groups: Arc<Groups>,
+    pub(crate) groups: Arc<Groups>,
     leader: Arc<Leader>,
-    executor: Rc<dyn Executor>,
-    id: TxnId,
+    pub(crate) executor: Rc<dyn Executor>,
+    pub(crate) id: TxnId,
     /// The token of each group's draft. Zero if it has none yet.
-    drafts: BTreeMap<GroupId, u64>,
+    pub(crate) drafts: BTreeMap<GroupId, u64>,
+    pub(crate) ahead: RanAhead,
     has_committed: Option<bool>,
 }
 
@@ -104,7 +107,15 @@ impl Transaction {
     pub fn new(groups: Arc<Groups>, leader: Arc<Leader>, executor: Rc<dyn Executor>) -> Transaction {
         let id = TxnId { coordinator: leader.group, number: groups.root.host.random_u64().max(1) };
         leader.coordinator.running.lock().insert(id.number);
-        Transaction { groups, leader, executor, id, drafts: BTreeMap::new(), has_committed: Some(false) }
+        Transaction {
+            groups,
+            leader,
+            executor,
+            id,
+            drafts: BTreeMap::new(),
+            ahead: RanAhead::default(),
+            has_committed: Some(false),
+        }
     }
 
     /// The groups that it has called.
@@ -139,6 +150,11 @@ impl Transaction {
     /// Passes each command to [`Draft::run`](crate::Draft::run) in its group, all at once. The groups
     /// must differ.
     pub async fn run(&mut self, commands: Vec<(GroupId, Vec<u8>)>) -> CallResult<Vec<Vec<u8>>> {
+        if let [(group, command)] = &commands[..]
+            && let Some(reply) = self.ahead.take(*group, command)
+        {
+            return Ok(vec![reply?]);
+        }
         let mut steps = Vec::new();
         for (group, command) in commands {
             if group == self.leader.group {
@@ -177,6 +193,7 @@ impl Transaction {
 
     /// Prepares all drafts. Returns `None` if there are none, so that an ordinary commit will do.
     pub async fn prepare(&mut self) -> CallResult<Option<DecisionRecord>> {
+        self.ahead.check_used_up()?;
         if self.drafts.values().all(|token| *token == 0) {
             return Ok(None);
         }
@@ -258,9 +275,14 @@ impl Groups {
         };
         join_all(groups.into_iter().map(deliver)).await;
         if commits {
-            // If the delete fails or is lost, the next leader delivers the decision again.
+            // The deletes of one period share a log entry. If one is lost, the next leader delivers
+            // the decision again.
+            let period_ns = self.tick().as_nanos() as u64 / 4;
+            executor.sleep(Duration::from_nanos(period_ns - self.now_ns() % period_ns)).await;
             let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
-            let _ = leader.client.delete(DecisionRecord::KEYSPACE, &id.decision_key(), options).await;
+            while leader.client.delete(DecisionRecord::KEYSPACE, &id.decision_key(), options).await.is_err() {
+                executor.sleep(self.config.raft.failover).await;
+            }
         }
     }
 }

@@ -70,6 +70,12 @@ pub enum Call {
         attempt: u64,
         dir: String,
     },
+    /// Several [`TxnStep::Run`] in a row.
+    RunAhead {
+        id: TxnId,
+        token: u64,
+        commands: Vec<Vec<u8>>,
+    },
     /// A step of a transaction at a participant.
     Txn {
         id: TxnId,
@@ -105,7 +111,7 @@ wire_enums! {
     Call {
         0 => IsRemoved(replica), 1 => Snapshot(stream), 2 => Sessions { wanted, guests },
         3 => Flush, 4 => Pause(attempt), 5 => Capture(attempt), 6 => WriteBackup { attempt, dir },
-        7 => Txn { id, step }, 8 => Outcome(id),
+        7 => Txn { id, step }, 8 => Outcome(id), 9 => RunAhead { id, token, commands },
     }
     StreamEvent { 0 => Chunk { number, bytes }, 1 => Taken(count), 2 => Closed }
     TxnStep {

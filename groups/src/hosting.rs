@@ -245,17 +245,23 @@ impl Groups {
 
     /// [`Ended::Stopped`] means that the node is stopping, or that the replica was removed.
     async fn run_replica(&self, group: GroupId, executor: &Rc<dyn Executor>) -> Result<(Ended, ReplicaId)> {
-        let ((opened, local), (_keeps_thread, released)) = (pending(None), pending::<()>(None));
-        let (host, env, options) = (self.env.host(group)?, Arc::clone(&self.env), self.config.raft);
         let peers = Arc::new(GroupTransport { group, peers: Arc::clone(&self.peers) });
+        let (local, tasks) = LocalReplica::load(group, self.env.host(group)?, peers, self.config.raft)?;
+        let (_keeps_running, released) = pending::<()>(None);
+        let (env, replica, mut pause) = (Arc::clone(&self.env), Arc::clone(&local), self.tick() / 8);
         let main: ShardMain = Box::new(move |executor| {
-            Box::pin(async move {
-                opened.complete(LocalReplica::open(group, host, peers, &env.log_executor(executor), options));
-                let _ = released.await;
-            })
+            replica.start(tasks, &env.log_executor(Rc::clone(&executor)));
+            let hasten = async move {
+                // The pause grows, so that an election can finish on a slow network too.
+                while replica.raft.hasten_first_election() {
+                    executor.sleep(pause).await;
+                    pause = pause * 3 / 2;
+                }
+                std::future::pending().await
+            };
+            Box::pin(or(hasten, async { _ = released.await }))
         });
-        self.root.host.start_worker("corering-group", main)?.started()?;
-        let local = local.await?;
+        self.env.start_raft(&*self.root.host, main)?;
         self.update_hosted(group, |hosted| hosted.replica = Some(Arc::clone(&local)));
         let ended = or(self.replicate(&local, executor), self.stop_when_removed(&local, &**executor)).await;
         // The successor in a leadership transfer may need the last entries, and a vote.

@@ -236,6 +236,9 @@ impl Groups {
             Call::Flush => encoded(leader.client.flush_memtables().await.map_err(CallError::from)),
             Call::Pause(attempt) => encoded(leader.pause(attempt, self.failover_ns(), &**executor).await),
             Call::Txn { id, step } => self.participate(leader, drafts, id, step, &**executor).await,
+            Call::RunAhead { id, token, commands } => {
+                Ok(self.run_ahead(leader, drafts, (id, token), commands, &**executor).await.to_wire())
+            }
             Call::Outcome(id) => encoded(leader.outcome(id).await),
             Call::Capture(attempt) => encoded(leader.capture(attempt).await),
             Call::WriteBackup { attempt, dir } => encoded(leader.write_backup(attempt, &dir)),

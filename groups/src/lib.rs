@@ -23,6 +23,7 @@ mod participant;
 pub mod placement;
 mod replica;
 pub mod report;
+mod run_ahead;
 #[cfg(test)]
 mod simulation;
 mod slot_map;

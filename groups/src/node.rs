@@ -4,15 +4,15 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use corering_engine::event::Event;
 use corering_engine::raft::{Member, RaftGroup as _, RaftOptions, ReplicaId, Term};
 use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
-use corering_engine::runtime::{Clock, Executor, Host, LocalFuture};
+use corering_engine::runtime::{Clock, Executor, Host, LocalFuture, ShardMain};
 use corering_engine::{Error, Options, Result};
 use futures_lite::future::or;
 use parking_lot::Mutex;
@@ -50,6 +50,10 @@ pub struct Config {
 pub trait Environment: Send + Sync {
     /// A host for [`GroupId::dir`], which exists.
     fn host(&self, group: GroupId) -> Result<Arc<dyn Host>>;
+    /// Runs the Raft node of a data group. It never blocks, so groups can share a thread.
+    fn start_raft(&self, host: &dyn Host, main: ShardMain) -> Result<()> {
+        host.start_worker("corering-group", main)?.started()
+    }
     /// The executor for the writes of a Raft log.
     fn log_executor(&self, executor: Rc<dyn Executor>) -> Rc<dyn Executor> {
         executor
@@ -82,6 +86,7 @@ pub struct Groups {
     /// Wakes [`Groups::run`].
     pub(crate) changed: Event,
     is_grown: AtomicBool,
+    own_node: OnceLock<NodeId>,
     /// Another node has just started, and needs a report.
     owes_report: AtomicBool,
     pub(crate) is_stopping: AtomicBool,
@@ -104,6 +109,7 @@ impl Groups {
             config,
             env,
             peers,
+            own_node: OnceLock::new(),
             view: Mutex::default(),
             slot_map: ArcSwap::default(),
             balancer: Mutex::default(),
@@ -144,8 +150,10 @@ impl Groups {
 
     /// `None` until this node finds itself among the members of the root group.
     pub fn own_node(&self) -> Option<NodeId> {
-        let status = self.root.raft.status();
-        node_of(&status.members, status.id)
+        self.own_node.get().copied().or_else(|| {
+            let status = self.root.raft.status();
+            node_of(&status.members, status.id).map(|node| *self.own_node.get_or_init(|| node))
+        })
     }
 
     pub fn replica(&self, group: GroupId) -> Option<Arc<LocalReplica>> {

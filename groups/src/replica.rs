@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use corering_engine::event::Event;
-use corering_engine::raft::{LogId, LogIndex, RaftError, RaftGroup as _, RaftNode, RaftOptions, Term};
+use corering_engine::raft::{LogId, LogIndex, RaftError, RaftGroup as _, RaftNode, RaftOptions, RaftTasks, Term};
 use corering_engine::replication::format::split::{ChildVoter, Split, SplitEntry};
 use corering_engine::replication::{
     Followed, HealthMonitor, Leadership, Promotion, Replica, ReplicaReads, stored_slots,
@@ -57,14 +57,31 @@ impl LocalReplica {
         executor: &Rc<dyn Executor>,
         options: RaftOptions,
     ) -> Result<Arc<LocalReplica>> {
-        let raft = Arc::new(RaftNode::open(&host, Arc::clone(&peers), executor, options)?);
+        let (local, tasks) = LocalReplica::load(group, host, peers, options)?;
+        local.start(tasks, executor);
+        Ok(local)
+    }
+
+    pub(crate) fn start(&self, tasks: RaftTasks, executor: &Rc<dyn Executor>) {
+        tasks.spawn(executor);
+        self.reads.start(executor);
+    }
+
+    /// Reads the log, which blocks.
+    pub(crate) fn load(
+        group: GroupId,
+        host: Arc<dyn Host>,
+        peers: Arc<dyn PeerTransport>,
+        options: RaftOptions,
+    ) -> Result<(Arc<LocalReplica>, RaftTasks)> {
+        let (raft, tasks) = RaftNode::load(&host, Arc::clone(&peers), options)?;
+        let raft = Arc::new(raft);
         // The tables of a quarantined replica are not opened, and may be unreadable.
         let slots = stored_slots(&host.fs()).or_else(|error| raft.quarantine_cause().map(|_| None).ok_or(error))?;
         let reads = ReplicaReads::new(&host, Arc::clone(&raft) as _, Arc::clone(&peers));
-        reads.start(executor);
         let monitor = HealthMonitor::new(&host, Arc::clone(&raft) as _, peers, options);
         let state = Mutex::new(ReplicaState { slots, client: None, leader: None });
-        Ok(Arc::new(LocalReplica { group, raft, reads, monitor, stop: Event::default(), host, state }))
+        Ok((Arc::new(LocalReplica { group, raft, reads, monitor, stop: Event::default(), host, state }), tasks))
     }
 
     pub fn on_frame(&self, frame: &ReceivedFrame) {

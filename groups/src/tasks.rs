@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use corering_engine::runtime::{Executor, LocalFuture};
 use futures_lite::future::{or, poll_fn};
+pub use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 pub async fn timeout<T>(executor: &dyn Executor, time: Duration, future: impl Future<Output = T>) -> Option<T> {
     let expired = async {
@@ -15,23 +17,9 @@ pub async fn timeout<T>(executor: &dyn Executor, time: Duration, future: impl Fu
     or(async { Some(future.await) }, expired).await
 }
 
-pub async fn join_all<T>(futures: impl IntoIterator<Item = impl Future<Output = T>>) -> Vec<T> {
-    let mut all: Vec<_> = futures.into_iter().map(|future| (Box::pin(future), None)).collect();
-    poll_fn(|context| {
-        for (future, result) in all.iter_mut().filter(|(_, result)| result.is_none()) {
-            if let Poll::Ready(value) = future.as_mut().poll(context) {
-                *result = Some(value);
-            }
-        }
-        if all.iter().all(|(_, result)| result.is_some()) { Poll::Ready(()) } else { Poll::Pending }
-    })
-    .await;
-    all.into_iter().filter_map(|(_, result)| result).collect()
-}
-
-/// Runs each future that `next` returns, all at once and for ever. A wake-up polls all of them.
+/// Runs each future that `next` returns, all at once and for ever.
 pub async fn run_each<'a, T>(next: impl AsyncFn() -> LocalFuture<'a, ()>) -> T {
-    let running = RefCell::new(Vec::new());
+    let running = RefCell::new(FuturesUnordered::new());
     let accept = async {
         loop {
             let future = next().await;
@@ -39,7 +27,7 @@ pub async fn run_each<'a, T>(next: impl AsyncFn() -> LocalFuture<'a, ()>) -> T {
         }
     };
     let run = poll_fn(|context| {
-        running.borrow_mut().retain_mut(|future| future.as_mut().poll(context).is_pending());
+        while let Poll::Ready(Some(())) = running.borrow_mut().poll_next_unpin(context) {}
         Poll::Pending
     });
     or(accept, run).await

@@ -79,6 +79,12 @@ impl Node {
         if group.is_root() { self.followed_term() } else { self.groups.leader_of(group).map(|(_, term)| term) }
     }
 
+    /// The origin of a link to a group that this node leads itself. `None` if it does not.
+    pub fn local_origin(&self, group: GroupId, thread: u16, threads: u16) -> Option<LinkOrigin> {
+        let (leader, _) = self.groups.leader_of(group).filter(|(leader, _)| self.groups.own_node() == Some(*leader))?;
+        Some(LinkOrigin { key: self.peers.find(leader)?.key, group, thread, threads })
+    }
+
     /// Connects one of this node's `threads` to a group's leader. Blocks.
     pub fn dial_leader(&self, group: GroupId, thread: u16, threads: u16) -> io::Result<LinkSocket> {
         let leader = self.groups.leader_of(group).and_then(|(node, _)| self.peers.find(node));

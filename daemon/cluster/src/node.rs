@@ -24,7 +24,7 @@ use corering_engine::raft::{
 use corering_engine::replication::{
     Replica, ReplicaReads, VoterPolicy, convert_to_replica, fit_to_disk, send_snapshot,
 };
-use corering_engine::runtime::host::Machine;
+use corering_engine::runtime::host::{BlockingJobs, Machine};
 use corering_engine::runtime::links::{Dial, PeerLinks};
 use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_engine::runtime::{Executor, Host, TaskClass};
@@ -175,6 +175,9 @@ impl Node {
         let thread = machine.start_thread("corering-group", move |executor| {
             Box::pin(async move {
                 thread_links.spawn_reader(&executor);
+                let raft_nodes =
+                    Arc::clone(&thread_environment.raft_thread).serve(Rc::clone(&executor), BlockingJobs::Separate);
+                executor.spawn(TaskClass::Foreground, Box::pin(raft_nodes));
                 let (mut peers, mut log_executor) = (thread_links as Arc<dyn PeerTransport>, Rc::clone(&executor));
                 if thread_chaos.is_allowed {
                     peers = Arc::new(ChaosTransport { peers, chaos: Arc::clone(&thread_chaos) });

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use corering_engine::options::MEMORY_MIN;
 use corering_engine::raft::{Member, RaftOptions};
-use corering_engine::runtime::host::Machine;
-use corering_engine::runtime::{Executor, Fs, Host, LocalFuture, off_core};
+use corering_engine::runtime::host::{Machine, ShardPool, SharedThread};
+use corering_engine::runtime::{Executor, Fs, Host, LocalFuture, ShardMain, off_core};
 use corering_engine::{Error, Options, Result};
 use corering_groups::{Config, Environment, GroupId, Leader};
 
@@ -63,11 +63,15 @@ pub(crate) struct NodeEnvironment {
     /// Set before any data group runs.
     started: OnceLock<(Arc<Node>, Arc<dyn GroupService>)>,
     pub root_engine_closed: Notifier,
+    /// The thread that receives the frames of all groups also runs their Raft nodes.
+    pub raft_thread: Arc<SharedThread>,
+    shard_pool: Arc<ShardPool>,
 }
 
 impl NodeEnvironment {
     pub fn new(root: Arc<dyn Fs>, control: ControlSender, chaos: Arc<Chaos>) -> NodeEnvironment {
-        NodeEnvironment { root, control, chaos, started: OnceLock::new(), root_engine_closed: Notifier::default() }
+        let (started, root_engine_closed, raft_thread, shard_pool) = Default::default();
+        NodeEnvironment { root, control, chaos, started, root_engine_closed, raft_thread, shard_pool }
     }
 
     fn run_blocking<'a>(
@@ -83,8 +87,14 @@ impl NodeEnvironment {
 
 impl Environment for NodeEnvironment {
     fn host(&self, group: GroupId) -> Result<Arc<dyn Host>> {
-        let host: Arc<dyn Host> = Arc::new(Machine::new(&self.root.root().join(group.dir()), false)?);
+        let machine = Machine::new(&self.root.root().join(group.dir()), false)?;
+        let host: Arc<dyn Host> = Arc::new(machine.with_shard_pool(Arc::clone(&self.shard_pool)));
         Ok(self.root.cipher().map(|cipher| cipher.attach_to_host(&host)).unwrap_or(host))
+    }
+
+    fn start_raft(&self, _: &dyn Host, main: ShardMain) -> Result<()> {
+        self.raft_thread.start(main);
+        Ok(())
     }
 
     fn log_executor(&self, executor: Rc<dyn Executor>) -> Rc<dyn Executor> {

@@ -25,10 +25,11 @@ use corering_groups::{CallError, GroupId, SlotMap, Transaction};
 use corering_resp::Request;
 
 use self::participant::Message;
-use super::admit::{Origin, admit};
+use super::admit::{Origin, admit, may_forward};
 use super::reach::{CROSS_SLOT, Reach};
 use super::route::{Route, route};
 use super::script_scheduler::ScriptScheduler;
+use super::services::is_barrier;
 use super::spec::Flags;
 use super::table::{self, CommandEntry};
 use crate::connection::Session;
@@ -92,6 +93,26 @@ impl Spanning {
     pub fn takes(&mut self, entry: &CommandEntry, request: Request<'_>) -> bool {
         self.writes |= entry.command.flags.has(Flags::WRITE);
         !Reach::of(entry, request).fits(self.own)
+    }
+
+    /// Saves the round trips of an EXEC's first commands, as long as each certainly runs, and in one group.
+    pub async fn run_ahead<'a>(
+        &mut self,
+        session: &Session,
+        queued: impl Iterator<Item = (&'static CommandEntry, Request<'a>)>,
+    ) -> CommandResult {
+        let certain = queued.take_while(|(entry, request)| {
+            entry.command.handler.key_handler().is_some()
+                && !is_barrier(entry, *request)
+                && may_forward(session, entry, *request).is_ok()
+        });
+        let placed = certain.map_while(|(entry, request)| {
+            let Reach::Keys(span) = Reach::of(entry, request) else { return None };
+            Some((self.slots_of(span.first).ok().filter(|slots| span.is_within(*slots))?, request))
+        });
+        let remote = Vec::from_iter(placed.filter(|(slots, _)| *slots != self.own));
+        let messages = remote.into_iter().map(|(slots, it)| (GroupId::of(slots), Message::command(session.ctx(), it)));
+        self.txn.run_ahead(messages).await.map_err(command_error)
     }
 
     /// Adds the keys of WATCH to the attempt. Returns false if one has changed.

@@ -23,8 +23,10 @@ use crate::command::table;
 use crate::connection::forwarding::batch::Requests;
 use crate::connection::forwarding::wire::{Wire, wire_struct};
 
-/// A command waits this many milliseconds for the resolve of an earlier transaction on its keys.
-const INTENT_WAIT_MS: u32 = 20;
+/// A command waits for the resolve of an earlier transaction on its keys, in pauses that grow by this
+/// step: 21 ms in all.
+const INTENT_WAIT_STEP: Duration = Duration::from_micros(100);
+const INTENT_WAITS: u32 = 20;
 
 /// Either a watched key, whose reply says whether it is unchanged, or one command and its context.
 #[derive(Default)]
@@ -156,13 +158,13 @@ impl CommandDraft {
         for key in lock_sessions(entry, request, self.ctx.lock_session) {
             leader.admit_session(key).await?;
         }
-        for _ in 0..INTENT_WAIT_MS {
+        for round in 1..=INTENT_WAITS {
             let mut keys = entry.command.keys.iter().flat_map(|keys| keys.positions(request));
             let (intents, clock) = (leader.client.intents(), &**leader.client.clock());
             if !keys.any(|at| intents.blocks_read(self.ctx.keyspace, request.arg(at), clock)) {
                 break;
             }
-            executor.sleep(Duration::from_millis(1)).await;
+            executor.sleep(round * INTENT_WAIT_STEP).await;
         }
         run_here(&self.ctx, &mut self.attempt, request).await.map(encode_response).map_err(call_error)
     }

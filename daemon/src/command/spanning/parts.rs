@@ -95,7 +95,7 @@ impl Spanning {
         Box::pin(Division { spanning: self, attempt, ctx, values }.run(entry, request)).await
     }
 
-    fn slots_of(&self, slot: u16) -> Outcome<SlotRange> {
+    pub(super) fn slots_of(&self, slot: u16) -> Outcome<SlotRange> {
         Some(self.own)
             .filter(|own| own.contains(slot))
             .or(self.map.range_of(slot).filter(|slots| GroupId::of(*slots) != GroupId::of(self.own)))

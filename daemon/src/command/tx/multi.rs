@@ -294,6 +294,11 @@ async fn exec_over_groups(session: &mut Session, queue: &MultiQueue, watched: &[
                       attempt: &mut ScriptAttempt,
                       scheduler: &mut script_scheduler::ScriptScheduler| {
         session.select(selected);
+        if let Some(spanning) = &mut scheduler.spanning
+            && let Err(error) = spanning.run_ahead(session, queued_commands(queue)).await
+        {
+            return AttemptResult::Failed(error);
+        }
         try_queued_commands(session, queue, attempt, scheduler).await
     };
     let results = spanning::commit(session, &mut scheduler, watched, body, |results, order| {

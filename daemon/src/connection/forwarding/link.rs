@@ -1,10 +1,12 @@
-//! A link: the encrypted connection between one thread of a node and the leader.
+//! A link between one thread of a node and a leader: an encrypted connection, or a queue in memory if
+//! the node itself leads a data group.
 //!
 //! Guards: frames arrive in order. No frame is sent or handled after the link was closed.
 //! Leaves to the channels: bounding what they queue.
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, BufRead as _, Write as _};
+use std::rc::Rc;
 
 use corering_cluster::forwarding::LinkSocket;
 use corering_cluster::notifier::Notifier;
@@ -21,42 +23,65 @@ const CHUNK_BYTES: usize = 256 << 10;
 const PROMPT_BYTES: usize = 4 << 10;
 
 pub struct Link {
+    /// The frames of all channels share a send.
+    outbox: Rc<FrameQueue>,
+    medium: Medium,
+    has_received: Cell<bool>,
+}
+
+#[derive(Default)]
+struct FrameQueue {
+    bytes: RefCell<Vec<u8>>,
+    changed: Notifier,
+    is_closed: Cell<bool>,
+}
+
+enum Medium {
+    Socket(Box<TlsSocket>),
+    /// The outbox of the other end.
+    Memory(Rc<FrameQueue>),
+}
+
+struct TlsSocket {
     stream: Stream,
     tls: RefCell<rustls::Connection>,
-    /// The frames of all channels share a send.
-    outbox: RefCell<Vec<u8>>,
-    has_output: Notifier,
-    is_closed: Cell<bool>,
-    has_received: Cell<bool>,
 }
 
 impl Link {
     pub fn new(executor: &dyn Executor, LinkSocket { socket, mut tls }: LinkSocket) -> io::Result<Link> {
         tls.set_buffer_limit(None);
-        Ok(Link {
-            stream: executor.net().ok_or(io::ErrorKind::Unsupported)?.adopt(socket)?,
-            tls: RefCell::new(tls),
-            outbox: RefCell::default(),
-            has_output: Notifier::default(),
-            is_closed: Cell::new(false),
+        let stream = executor.net().ok_or(io::ErrorKind::Unsupported)?.adopt(socket)?;
+        let medium = Medium::Socket(Box::new(TlsSocket { stream, tls: RefCell::new(tls) }));
+        Ok(Link { outbox: Rc::default(), medium, has_received: Cell::new(false) })
+    }
+
+    /// Both ends of a link within this thread.
+    pub fn pair() -> [Link; 2] {
+        let [one, other]: [Rc<FrameQueue>; 2] = Default::default();
+        [(&one, &other), (&other, &one)].map(|(outbox, inbox)| Link {
+            outbox: Rc::clone(outbox),
+            medium: Medium::Memory(Rc::clone(inbox)),
             has_received: Cell::new(false),
         })
     }
 
     pub fn send(&self, kind: Kind, channel: u64, body: &impl Wire) {
         if !self.is_closed() {
-            frames::encode(kind, channel, body, &mut self.outbox.borrow_mut());
-            self.has_output.notify();
+            frames::encode(kind, channel, body, &mut self.outbox.bytes.borrow_mut());
+            self.outbox.changed.notify();
         }
     }
 
     pub fn is_closed(&self) -> bool {
-        self.is_closed.get()
+        self.outbox.is_closed.get()
     }
 
     pub fn close(&self) {
-        self.is_closed.set(true);
-        self.stream.shutdown();
+        self.outbox.is_closed.set(true);
+        match &self.medium {
+            Medium::Socket(socket) => socket.stream.shutdown(),
+            Medium::Memory(inbox) => [inbox, &self.outbox].iter().for_each(|queue| queue.changed.notify()),
+        }
     }
 
     /// Whether any bytes have arrived since the last call.
@@ -66,28 +91,84 @@ impl Link {
 
     /// Sends and receives frames until the link fails or is closed.
     pub async fn run(&self, executor: &dyn Executor, handle: impl FnMut(u64, Frame)) -> io::Result<()> {
-        future::or(self.read(handle), self.write(executor)).await
+        match &self.medium {
+            Medium::Socket(socket) => future::or(self.read(socket, handle), self.write(socket, executor)).await,
+            Medium::Memory(inbox) => self.read_memory(inbox, handle).await,
+        }
     }
 
-    async fn write(&self, executor: &dyn Executor) -> io::Result<()> {
+    async fn write(&self, socket: &TlsSocket, executor: &dyn Executor) -> io::Result<()> {
         let (mut plain, mut encrypted) = (Vec::new(), Vec::new());
         loop {
-            self.has_output.notified().await;
+            self.outbox.changed.notified().await;
             // Let the other connections that are ready add their frames.
-            if self.outbox.borrow().len() < PROMPT_BYTES {
+            if self.outbox.bytes.borrow().len() < PROMPT_BYTES {
                 executor.yield_now().await;
             }
-            plain = self.outbox.replace(plain);
+            plain = self.outbox.bytes.replace(plain);
             for chunk in plain.chunks(CHUNK_BYTES) {
                 encrypted.clear();
-                self.encrypt(chunk, &mut encrypted)?;
-                encrypted = self.stream.send(encrypted).await?;
+                socket.encrypt(chunk, &mut encrypted)?;
+                encrypted = socket.stream.send(encrypted).await?;
             }
             plain.clear();
             plain.shrink_to(4 * CHUNK_BYTES);
         }
     }
 
+    async fn read(&self, socket: &TlsSocket, mut handle: impl FnMut(u64, Frame)) -> io::Result<()> {
+        let (mut plain, mut encrypted) = (Vec::new(), Vec::new());
+        loop {
+            socket.decrypt(&encrypted, &mut plain)?;
+            self.handle_frames(&mut plain, &mut handle)?;
+            encrypted.clear();
+            encrypted.reserve(CHUNK_BYTES);
+            let received;
+            (received, encrypted) = socket.stream.recv(encrypted).await;
+            if received? == 0 || self.is_closed() {
+                return Ok(());
+            }
+            self.has_received.set(true);
+        }
+    }
+
+    async fn read_memory(&self, inbox: &FrameQueue, mut handle: impl FnMut(u64, Frame)) -> io::Result<()> {
+        let mut plain = Vec::new();
+        while !self.is_closed() && !inbox.is_closed.get() {
+            inbox.changed.notified().await;
+            plain = inbox.bytes.replace(plain);
+            self.has_received.set(true);
+            self.handle_frames(&mut plain, &mut handle)?;
+        }
+        Ok(())
+    }
+
+    /// Consumes the complete frames.
+    fn handle_frames(&self, plain: &mut Vec<u8>, handle: &mut impl FnMut(u64, Frame)) -> io::Result<()> {
+        let mut rest = &plain[..];
+        while let Some((len, after)) = rest.split_first_chunk()
+            && let Some((frame, after)) = after.split_at_checked(u64::from_le_bytes(*len) as usize)
+            && !self.is_closed()
+        {
+            let (channel, frame) = frames::decode(frame).ok_or_else(|| io::Error::other("malformed frame"))?;
+            handle(channel, frame);
+            rest = after;
+        }
+        if rest.len() < plain.len() {
+            plain.drain(..plain.len() - rest.len());
+            plain.shrink_to(4 * CHUNK_BYTES);
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+impl TlsSocket {
     fn encrypt(&self, plain: &[u8], encrypted: &mut Vec<u8>) -> io::Result<()> {
         let mut tls = self.tls.borrow_mut();
         tls.writer().write_all(plain)?;
@@ -95,34 +176,6 @@ impl Link {
             tls.write_tls(encrypted)?;
         }
         Ok(())
-    }
-
-    async fn read(&self, mut handle: impl FnMut(u64, Frame)) -> io::Result<()> {
-        let (mut plain, mut encrypted) = (Vec::new(), Vec::new());
-        loop {
-            self.decrypt(&encrypted, &mut plain)?;
-            let mut rest = &plain[..];
-            while let Some((len, after)) = rest.split_first_chunk()
-                && let Some((frame, after)) = after.split_at_checked(u64::from_le_bytes(*len) as usize)
-                && !self.is_closed()
-            {
-                let (channel, frame) = frames::decode(frame).ok_or_else(|| io::Error::other("malformed frame"))?;
-                handle(channel, frame);
-                rest = after;
-            }
-            if rest.len() < plain.len() {
-                plain.drain(..plain.len() - rest.len());
-                plain.shrink_to(4 * CHUNK_BYTES);
-            }
-            encrypted.clear();
-            encrypted.reserve(CHUNK_BYTES);
-            let received;
-            (received, encrypted) = self.stream.recv(encrypted).await;
-            if received? == 0 || self.is_closed() {
-                return Ok(());
-            }
-            self.has_received.set(true);
-        }
     }
 
     fn decrypt(&self, mut encrypted: &[u8], plain: &mut Vec<u8>) -> io::Result<()> {

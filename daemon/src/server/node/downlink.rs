@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corering_cluster::forwarding::{LinkOrigin, LinkSocket};
+use corering_cluster::forwarding::LinkOrigin;
 use corering_cluster::notifier::Notifier;
 use corering_lua::Sha;
 use futures_lite::future;
@@ -45,15 +45,12 @@ pub struct Downlink {
     pub changed: Notifier,
 }
 
-pub async fn serve(thread: Rc<NodeThread>, server: Rc<ShardServer>, origin: LinkOrigin, socket: LinkSocket) {
+pub async fn serve(thread: Rc<NodeThread>, server: Rc<ShardServer>, origin: LinkOrigin, link: Link) {
     let deadline = Instant::now() + ROLE_CHANGE_WAIT;
     while thread.leader_of(origin.group).is_none() && Instant::now() < deadline {
         thread.sleep(POLL_INTERVAL).await;
     }
-    let (Some(leader), Ok(link)) = (thread.leader_of(origin.group), Link::new(&*thread.follower.executor, socket))
-    else {
-        return;
-    };
+    let Some(leader) = thread.leader_of(origin.group) else { return };
     let downlink = Rc::new(Downlink {
         link: Rc::new(link),
         thread: Rc::clone(&thread),

@@ -22,6 +22,7 @@ use futures_lite::StreamExt as _;
 
 use super::downlink::{self, Downlink};
 use super::uplink::{self, LeaderLink};
+use crate::connection::forwarding::link::Link;
 use crate::connection::shared::Shared;
 use crate::connection::thread::ServerThread;
 use crate::server::admin::AdminService;
@@ -175,7 +176,10 @@ impl NodeThread {
         while let Some(command) = commands.next().await {
             match command {
                 ThreadCommand::AcceptLink(origin, socket) => {
-                    self.spawn(downlink::serve(Rc::clone(&self), Rc::clone(&server), origin, *socket));
+                    // After an error the other node connects again.
+                    if let Ok(link) = Link::new(&*self.follower.executor, *socket) {
+                        self.spawn(downlink::serve(Rc::clone(&self), Rc::clone(&server), origin, link));
+                    }
                 }
                 ThreadCommand::SetGroupRole(group, shared) => {
                     self.group_leaders.borrow_mut().remove(&group);

@@ -17,6 +17,7 @@ use corering_lua::Sha;
 use futures_channel::oneshot;
 use futures_lite::future;
 
+use super::downlink;
 use super::thread::{NodeThread, POLL_INTERVAL};
 use crate::connection::forwarding::execution::Channel;
 use crate::connection::forwarding::frames::{Frame, Kind};
@@ -142,14 +143,24 @@ async fn until_next_check(thread: &NodeThread, to: &LeaderLink) {
     }
 }
 
-async fn run_link(thread: &NodeThread, to: &LeaderLink, server: &ShardServer, term: Term) -> io::Result<()> {
+async fn connect(thread: &Rc<NodeThread>, group: GroupId, server: &Rc<ShardServer>) -> io::Result<Link> {
     let (follower, node, (sender, dialled)) = (&thread.follower, Arc::clone(&thread.node), oneshot::channel());
-    let (group, number, threads) = (to.group, follower.shard.0, follower.shared.thread_count);
+    let (number, threads) = (follower.shard.0, follower.shared.thread_count);
+    if let Some(origin) = node.local_origin(group, number, threads) {
+        let [near, far] = Link::pair();
+        thread.spawn(downlink::serve(Rc::clone(thread), Rc::clone(server), origin, far));
+        return Ok(near);
+    }
     // A thread of its own, so that a leader that hangs does not delay the call to the next one.
     let dial = move || drop(sender.send(node.dial_leader(group, number, threads)));
     std::thread::Builder::new().name("corering-dial".to_owned()).spawn(dial)?;
+    Link::new(&*follower.executor, dialled.await.map_err(io::Error::other)??)
+}
+
+async fn run_link(thread: &Rc<NodeThread>, to: &LeaderLink, server: &Rc<ShardServer>, term: Term) -> io::Result<()> {
+    let follower = &thread.follower;
     let uplink = Rc::new(Uplink {
-        link: Rc::new(Link::new(&*follower.executor, dialled.await.map_err(io::Error::other)??)?),
+        link: Rc::new(connect(thread, to.group, server).await?),
         channels: RefCell::default(),
         last_channel: Cell::new(0),
         sent_scripts: RefCell::default(),
