@@ -1,8 +1,8 @@
-"""Measures what many Raft groups on one disk cost: eight three-node clusters beside one, with the same number of writers in all.
+"""Measures what several Raft groups cost when all share one machine: three nodes with eight groups, beside three with one.
 
-    python3 benches/server/groups.py [--program FILE] [--seconds N]
+    python3 benches/server/groups.py [--program FILE] [--beside FILE] [--seconds N] [--rounds N]
 
-Each writer waits for its durable 100-byte put. Needs redis-cli.
+The writers are spread over the nodes, and each waits for its durable 100-byte put. Prints medians. Needs redis-cli.
 """
 
 from __future__ import annotations
@@ -11,7 +11,10 @@ import argparse
 import os
 import re
 import selectors
+import statistics
+import subprocess
 import time
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -19,7 +22,7 @@ from pathlib import Path
 from cluster import READY_S, Ours, RespWriter, key, running
 from servers import BUILT, print_table, processor
 
-WRITERS = (8, 64)
+WRITERS = (0, 8, 64, 512)
 
 
 def processor_seconds(pids: list[int]) -> float:
@@ -52,38 +55,40 @@ def put_for(seconds: float, ports: list[int], writers: int) -> int:
     return puts
 
 
-def measure(program: Path, groups: int, seconds: float) -> Iterator[list[str]]:
-    with ExitStack() as stack:
-        clusters = [stack.enter_context(running(Ours, program)) for _ in range(groups)]
-        led = [(cluster, cluster.until(cluster.leader)) for cluster in clusters]
-        ports = [cluster.ports[leader] for cluster, leader in led]
-        leaders = [cluster.processes[leader].pid for cluster, leader in led]
-        followers = [process.pid for cluster in clusters for process in cluster.processes.values() if process.pid not in leaders]
-        roles = (leaders, followers)
-        put_for(1, ports, groups)
-        for writers in (0, *WRITERS):
-            before = [processor_seconds(pids) for pids in roles]
-            puts = put_for(seconds, ports, writers)
-            used = [(processor_seconds(pids) - start) / len(pids) for pids, start in zip(roles, before)]
-            yield [
-                str(groups),
-                str(writers),
-                f"{puts / seconds:,.0f}",
-                " / ".join(f"{each * groups / puts * 1e6:.0f} us" if puts else f"{each / seconds:.1%}" for each in used),
-                " / ".join(f"{mean_status(pids, 'Threads'):.0f}" for pids in roles),
-                " / ".join(f"{mean_status(pids, 'VmRSS') / 1024:.0f}" for pids in roles),
-            ]
-        assert all(cluster.until(cluster.leader) == leader for cluster, leader in led), "a leader changed during the run"
+def measure(program: Path, grows: bool, seconds: float) -> Iterator[tuple[int, list[float]]]:
+    """Yields the number of writers, with the puts per second and the nodes' busy cores, mean threads and mean MiB."""
+    with running(Ours, program) as cluster:
+        cluster.until(cluster.leader)
+        for command in ("grow", "balance") if grows else ():
+            subprocess.run([program, "cluster", command, "--port", str(cluster.ports[0])], capture_output=True, check=True)
+        pids = [process.pid for process in cluster.processes.values()]
+        put_for(1, cluster.ports, 8)
+        for writers in WRITERS:
+            before = processor_seconds(pids)
+            puts = put_for(seconds, cluster.ports, writers)
+            cores = (processor_seconds(pids) - before) / seconds
+            yield writers, [puts / seconds, cores, mean_status(pids, "Threads"), mean_status(pids, "VmRSS") / 1024]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--program", type=Path, default=BUILT, help="the daemon [default: the release build]")
     parser.add_argument("--seconds", type=float, default=5, help="duration of each row [default: 5]")
+    parser.add_argument("--beside", type=Path, help="another build, which runs with one group")
+    parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
-    print(f"{processor()}. Pairs are one leader / one follower.\n")
-    header = ["clusters", "writers", "puts/s", "processor time per put, or share of a core when idle", "threads", "resident MiB"]
-    print_table([header, *(row for groups in (1, 8) for row in measure(options.program, groups, options.seconds))])
+    setups = [("1, other build", options.beside, False), ("1", options.program, False), ("8", options.program, True)]
+    samples: dict[tuple[str, int], list[list[float]]] = defaultdict(list)
+    for name, program, grows in setups * options.rounds:
+        for writers, sample in measure(program, grows, options.seconds) if program else ():
+            samples[name, writers].append(sample)
+    rows = [["groups", "writers", "puts/s", "processor time of all nodes", "threads per node", "MiB per node"]]
+    for (name, writers), rounds in samples.items():
+        rate, cores, threads, memory = map(statistics.median, zip(*rounds))
+        cost = f"{cores / rate * 1e6:.0f} us per put" if writers else f"{cores:.0%} of a core"
+        rows.append([name, str(writers), f"{rate:,.0f}", cost, f"{threads:.0f}", f"{memory:.0f}"])
+    print(f"{processor()}\n")
+    print_table(rows)
 
 
 if __name__ == "__main__":

@@ -89,7 +89,7 @@ class Cluster:
     @contextmanager
     def chaos(self) -> Iterator[None]:
         """Node 2 gets the faults, and has no clients."""
-        with subprocess.Popen(self.tool("chaos", "--every", "10s", "--for", "2s", "--node", 2, "stop,kill,cut")) as chaos:
+        with subprocess.Popen(self.tool("chaos", "--every", "5s", "--for", "2s", "--node", 2, "stop,kill,cut")) as chaos:
             try:
                 yield
                 assert chaos.poll() is None, "corering chaos has exited"
@@ -163,17 +163,20 @@ def print_shares(cluster: Cluster, seconds: float) -> None:
 
 
 def print_commit_cost(cluster: Cluster, seconds: float) -> None:
-    """The tags `a` and `b` are in different halves of the slots."""
-    connection, deadline = Connection(cluster.hosts[0]), time.monotonic() + seconds
-    latencies: dict[str, list[float]] = {"SET {a}# #": [], "MSET {a}# # {b}# #": []}
-    while time.monotonic() < deadline:
-        for command, times in latencies.items():
-            for _ in range(20):
-                started = time.monotonic()
-                connection.call(command.replace("#", os.urandom(16).hex()))
-                times.append(time.monotonic() - started)
-    one, two = map(statistics.median, latencies.values())
-    print(f"median of a put: {one * 1e6:,.0f} us; of a commit over two groups: {two * 1e6:,.0f} us, or {two / one:.1f} puts")
+    """For each node, alternates runs of puts and of commits over two groups. The tags `a` and `b` are in different halves of the slots."""
+    rows = [["client at node", "put, median us", "commit over two groups, median us", "in puts"]]
+    for node, host in enumerate(cluster.hosts[: len(cluster.pids)]):
+        connection, deadline = Connection(host), time.monotonic() + seconds
+        latencies: dict[str, list[float]] = {"SET {a}# #": [], "MSET {a}# # {b}# #": []}
+        while time.monotonic() < deadline:
+            for command, times in latencies.items():
+                for _ in range(20):
+                    started = time.monotonic()
+                    connection.call(command.replace("#", os.urandom(16).hex()))
+                    times.append(time.monotonic() - started)
+        one, two = map(statistics.median, latencies.values())
+        rows.append([str(node), f"{one * 1e6:,.0f}", f"{two * 1e6:,.0f}", f"{two / one:.2f}"])
+    print_table(rows)
 
 
 def measure(cluster: Cluster, options: argparse.Namespace) -> None:
