@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corering_base::canary::{Canary, planted};
-use corering_base::error::Result;
+use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace, ShardId};
 use corering_base::now::Now;
 use corering_base::options::Compression;
@@ -89,6 +89,7 @@ pub struct Progress<'a> {
     total: u64,
     done: Cell<u64>,
     callback: &'a ProgressCallback<'a>,
+    is_cancelled: Option<&'a Cell<bool>>,
 }
 
 /// Receives the progress between two steps, and returns how long the job should sleep.
@@ -121,7 +122,17 @@ impl<'a> Progress<'a> {
     /// `work` excludes reading back.
     fn with_work(work: u64, callback: &'a ProgressCallback<'a>) -> Progress<'a> {
         let total = (work + work / (Self::READ_BACK - 1)).max(1);
-        Progress { total, done: Cell::new(0), callback }
+        Progress { total, done: Cell::new(0), callback, is_cancelled: None }
+    }
+
+    /// Makes the job fail with [`Error::Closed`] soon after the flag is set.
+    #[must_use]
+    pub fn cancelled_by(self, is_cancelled: Option<&'a Cell<bool>>) -> Progress<'a> {
+        Progress { is_cancelled, ..self }
+    }
+
+    pub fn check_cancelled(&self) -> Result<()> {
+        if self.is_cancelled.is_some_and(Cell::get) { Err(Error::Closed) } else { Ok(()) }
     }
 
     /// Records that `keys` more keys passed through one sort pass.
@@ -270,11 +281,13 @@ async fn write_tables(sources: &[Source], run: &mut RunBuilder<'_>, retention: &
                 run.table()?.add(&entry, at == 0).await?;
                 if yielder.is_due(entry.encoded_len()) {
                     yielder.yield_now().await;
+                    progress.map_or(Ok(()), Progress::check_cancelled)?;
                 }
             }
         }
         if yielder.is_due(written) {
             yielder.yield_now().await;
+            progress.map_or(Ok(()), Progress::check_cancelled)?;
         }
         let is_full = run.is_table_full();
         if is_full && tables_left == 1 {

@@ -146,6 +146,7 @@ impl FollowerTables {
             }
             match has_merged {
                 Ok(true) => {}
+                Err(Error::Closed) => break,
                 Err(error) if !is_transient(&error) => return Err(error),
                 Ok(false) | Err(_) => break,
             }
@@ -167,11 +168,14 @@ impl FollowerTables {
         if has_ended { self.stop().await } else { Ok(()) }
     }
 
-    /// Waits for the running compaction, or its current part, and starts no other.
+    /// Cancels the running compaction, because clients wait for a promotion or a split.
     pub async fn stop(&self) -> Result<()> {
         self.is_stopping.set(true);
+        self.manager.cancels_compactions.set(true);
         [&self.handle.compaction, &self.stop_removal, &self.stop_eviction].into_iter().for_each(Event::set);
-        join_all(self.tasks.take()).await.map(drop)
+        let stopped = join_all(self.tasks.take()).await;
+        self.manager.cancels_compactions.set(false);
+        stopped.map(drop)
     }
 }
 

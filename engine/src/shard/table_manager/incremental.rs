@@ -159,7 +159,8 @@ impl TableManager {
         let now = self.expiry_horizon();
         let retention =
             Retention { snapshots: &snapshots, bottommost: compaction.bottommost, now, filter: Some(&keep) };
-        let progress = Progress::for_compaction(&compaction.runs, on_progress);
+        let progress = Progress::for_compaction(&compaction.runs, on_progress)
+            .cancelled_by((!compaction.parts.uses_reserve).then_some(&self.cancels_compactions));
         let request = RunRequest {
             progress: Some(&progress),
             extent: WriteExtent::Part { after: compaction.resume_after.clone(), tables: compaction.parts.tables },

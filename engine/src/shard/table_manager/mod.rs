@@ -16,7 +16,7 @@ mod notify;
 mod removal;
 mod reshard;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -67,6 +67,8 @@ pub struct TableManager {
     failed_sync: FailedSync,
     block_caches: BlockCaches,
     read_priority: RefCell<ReadPriority>,
+    /// Makes a compaction discard its output and fail with [`Error::Closed`], unless it uses the reserve.
+    pub(super) cancels_compactions: Cell<bool>,
 }
 
 struct ManagerState {
@@ -184,6 +186,7 @@ impl TableManager {
             failed_sync: FailedSync::default(),
             block_caches,
             read_priority: RefCell::default(),
+            cancels_compactions: Cell::new(false),
         })
     }
 
@@ -336,7 +339,7 @@ impl TableManager {
             ring: &serving.ring,
             ring_version: serving.ring_version,
         };
-        let progress = Progress::for_compaction(&job.runs, on_progress);
+        let progress = Progress::for_compaction(&job.runs, on_progress).cancelled_by(Some(&self.cancels_compactions));
         self.compact(executor, job, rules, Some(&progress)).await.map(Some)
     }
 
@@ -439,7 +442,11 @@ impl TableManager {
             let (fs, failed) = (Arc::clone(&self.home.fs), self.failed_sync.clone());
             off_core(&**executor, move || failed.record(sync_dir(&fs, &dir))).await?;
         }
-        let run = self.read_back(executor, into, &metas, progress).await?;
+        let run = self.read_back(executor, into, &metas, progress).await.inspect_err(|_| {
+            // The next open removes what remains.
+            let paths = ShardPaths::of(into);
+            metas.iter().chain(&gap_metas).for_each(|meta| _ = self.home.fs.remove_file(&paths.table(meta.id)));
+        })?;
         let gaps = gap_runs(open_run(&self.home, into, &gap_metas)?.tables().to_vec());
         Ok(WrittenRun { run, gaps, resume_after, dropped_tombstones })
     }
@@ -469,6 +476,7 @@ impl TableManager {
                 off_core(&**executor, move || loaded.load_blocking(at..at + READ_BACK_BYTES)).await?;
                 checked = table.check_blocks(checked, at + READ_BACK_BYTES)?;
                 if let Some(progress) = progress {
+                    progress.check_cancelled()?;
                     progress.add_read_back(READ_BACK_BYTES, bytes);
                 }
                 compaction::yield_or_sleep(&**executor, progress).await;
