@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use corering_base::error::{Error, Result};
@@ -176,7 +176,7 @@ impl Executor for SimExecutor {
     fn sleep(&self, time: Duration) -> LocalFuture<'static, ()> {
         let ns = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let at = self.shared.lock().now.saturating_add(ns);
-        Box::pin(Sleep { shared: Arc::clone(&self.shared), epoch: self.epoch, at, key: None })
+        Box::pin(Sleep { shared: Arc::clone(&self.shared), epoch: self.epoch, at, key: None, waker: None })
     }
 
     fn yield_now(&self) -> LocalFuture<'static, ()> {
@@ -261,6 +261,8 @@ struct Sleep {
     epoch: u64,
     at: u64,
     key: Option<EventKey>,
+    /// The waker that the scheduled timer has.
+    waker: Option<Waker>,
 }
 
 impl Future for Sleep {
@@ -275,6 +277,9 @@ impl Future for Sleep {
         if state.now >= self.at {
             return Poll::Ready(());
         }
+        if self.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+            return Poll::Pending;
+        }
         let timer = SimEvent::Timer(cx.waker().clone());
         let replaced = match self.key {
             Some(key) => state.events.insert(key, timer),
@@ -286,6 +291,7 @@ impl Future for Sleep {
         drop(state);
         // Not under the lock: a waker may own futures, whose destructors take it.
         drop(replaced);
+        self.waker = Some(cx.waker().clone());
         Poll::Pending
     }
 }

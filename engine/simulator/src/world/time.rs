@@ -22,6 +22,9 @@ impl LocalTime {
 
     /// The machine's clock at this world time. It is constant before the reference point.
     pub fn at(&self, world_ns: u64) -> u64 {
+        if u128::from(self.rate) == MILLION {
+            return self.local_ns + world_ns.saturating_sub(self.world_ns);
+        }
         let passed = u128::from(world_ns.saturating_sub(self.world_ns));
         self.local_ns + u64::try_from(passed * u128::from(self.rate) / MILLION).unwrap_or(u64::MAX / 2)
     }
@@ -29,6 +32,10 @@ impl LocalTime {
     /// The first world time at which the machine's clock shows at least `local_ns`.
     pub fn world_time_of(&self, local_ns: u64) -> u64 {
         let missing = u128::from(local_ns.saturating_sub(self.local_ns));
+        // Each step of the world calls this for each machine, and the division is slow.
+        if u128::from(self.rate) == MILLION {
+            return self.world_ns + missing as u64;
+        }
         self.world_ns + u64::try_from((missing * MILLION).div_ceil(u128::from(self.rate))).unwrap_or(u64::MAX / 2)
     }
 
