@@ -1,15 +1,16 @@
 #!/usr/bin/env bash
-# Tests that take too long for `make test`. Usage: bash scripts/soak.sh MINUTES [readme] [packages] [clients] [migration] [seeds] (default: all)
+# Tests that take too long for `make test`. Usage: bash scripts/soak.sh MINUTES [readme] [packages] [clients] [migration] [groups] [seeds] (default: all)
 #
 # readme  runs the README's commands verbatim in a fresh clone of HEAD, with no time limit.
 # clients runs Cluster and Sentinel clients through 100 failovers, and job queue workers through 20; then the
 #         C, C++ and Python suites against every backend.
 # packages builds every package from source, and installs and runs it in a clean root or environment.
 # migration moves five million keys from a live Redis and a live Valkey, and times their import.
+# groups  simulates a million transactions and 1,000 splits under faults, and a crash at each write of a split and a move.
 # seeds   repeats rounds of new seeds, fuzzing, crash tests, real-disk tests and failovers. No round starts after MINUTES.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-minutes=${1:?usage: soak.sh MINUTES [readme] [packages] [clients] [migration] [seeds]}
+minutes=${1:?usage: soak.sh MINUTES [readme] [packages] [clients] [migration] [groups] [seeds]}
 shift
 
 say() { echo "soak: $*"; }
@@ -78,6 +79,17 @@ soak_migration() (
     python3 scripts/migration-soak.py "${CARGO_TARGET_DIR:-$PWD/target}/release/corering" 5000000
 )
 
+# The long variants of the groups' simulations need an optimised build. Usage: simulate_groups SEEDS [filters]
+simulate_groups() {
+    SIM_SEEDS=$1 CARGO_PROFILE_QUICK_DEBUG_ASSERTIONS=true CARGO_PROFILE_QUICK_OVERFLOW_CHECKS=true \
+        cargo test --profile quick -p corering-groups --lib -- "${@:2}"
+}
+
+soak_groups() {
+    simulate_groups 0..250 histories_are --nocapture
+    simulate_groups 0..12 --skip histories_are
+}
+
 soak_seeds() {
     local until=$((SECONDS + minutes * 60)) first
     export NEXTEST_PROFILE=soak
@@ -90,7 +102,7 @@ soak_seeds() {
         say "seeds from $first"
         make sim SEEDS="$first..$((first + 5000))"
         SIM_SEEDS="$first..$((first + 50))" bash scripts/cargo.sh test corering-engine --test sim --test anchor
-        SIM_SEEDS="$first..$((first + 50))" bash scripts/cargo.sh test corering-groups --lib --test anchor
+        simulate_groups "$first..$((first + 50))" histories_are
         PROPTEST_RNG_SEED=$first bash scripts/cargo.sh test all --lib
         make fuzz SECONDS=10
         CORERING_TEST_TAKE_OVERS=100 CORERING_TEST_CRASH_ROUNDS=30 CORERING_TEST_HISTORY_ROUNDS=30 CORERING_TEST_MESSAGES=1000000 \
@@ -100,11 +112,11 @@ soak_seeds() {
     done
 }
 
-[ $# != 0 ] || set -- readme packages clients migration seeds
+[ $# != 0 ] || set -- readme packages clients migration groups seeds
 for part in "$@"; do
     case $part in
-        readme | packages | clients | migration | seeds) "soak_$part" ;;
-        *) echo "usage: soak.sh MINUTES [readme] [packages] [clients] [migration] [seeds]" >&2; exit 2 ;;
+        readme | packages | clients | migration | groups | seeds) "soak_$part" ;;
+        *) echo "usage: soak.sh MINUTES [readme] [packages] [clients] [migration] [groups] [seeds]" >&2; exit 2 ;;
     esac
 done
 say passed

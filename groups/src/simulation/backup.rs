@@ -10,6 +10,7 @@ use corering_engine::{Client, Engine, Options, Result};
 use corering_simulator::Link;
 
 use super::cluster::{Cluster, FAILOVER, KEYS, key_in, with_cluster};
+use super::drafts::transact;
 use super::{Bug, Canary, finds, for_each_seed};
 use crate::frames::{Call, Frame, Message};
 
@@ -88,6 +89,15 @@ fn run(seed: u64) {
                     cluster.executor.sleep(FAILOVER / 100).await;
                 }
             });
+            let lists = Vec::from_iter(cluster.view().groups.values().map(|group| key_in(group.slots, "list", 0)));
+            let mut steps = Vec::from_iter(lists.iter().map(|key| (key.clone(), vec![1])));
+            cluster.spawn(async move |cluster| {
+                loop {
+                    let _ = transact(&cluster, steps.clone(), false).await;
+                    steps.rotate_left(1);
+                    cluster.executor.sleep(FAILOVER / 30).await;
+                }
+            });
             cluster.run_for(FAILOVER);
             delay_one_capture(cluster);
             back_up(cluster);
@@ -96,8 +106,12 @@ fn run(seed: u64) {
             let number = |client: &Client, key: &[u8]| {
                 u64::from_le_bytes(client.get(KEYS, key).unwrap().unwrap().bytes.try_into().unwrap())
             };
-            let numbers =
-                restore(cluster, move |client| Vec::from_iter(keys.iter().map(|key| number(client, key)))).unwrap();
+            let read = move |client: &Client| {
+                let lists = lists.iter().map(|key| client.get(KEYS, key).unwrap().unwrap().bytes.len());
+                (Vec::from_iter(keys.iter().map(|key| number(client, key))), Vec::from_iter(lists))
+            };
+            let (numbers, lens) = restore(cluster, read).unwrap();
+            assert_eq!(lens, [lens[0]; 4], "not one moment");
             assert_eq!(numbers.iter().max().unwrap() - numbers.iter().min().unwrap(), 3, "not one moment: {numbers:?}");
         },
     );

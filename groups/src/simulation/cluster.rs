@@ -6,24 +6,30 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::raft::{Algorithm, Bootstrap, LogId, Member, RaftOptions, ReplicaId};
+use corering_engine::raft::{Algorithm, Bootstrap, LogId, Member, RaftGroup as _, RaftOptions, ReplicaId};
 use corering_engine::replication::{Replica, convert_to_replica, has_replica};
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::{Executor, Host, LocalFuture, TaskClass};
 use corering_engine::slots::{SLOTS, SlotRange, slot_of};
-use corering_engine::{Error, Keyspace, Options, Result};
-use corering_simulator::{CrashKind, Link, Rng, Stop, World};
+use corering_engine::{Error, Keyspace, Options, Result, ScanRange};
+use corering_simulator::{CrashKind, Disk, Fault, Link, Rng, SimConfig, Stop, World};
 use parking_lot::Mutex;
 
 use crate::frames::Frame;
 use crate::tasks::timeout;
-use crate::{Config, Environment, GroupId, Groups, Leader, LocalReplica, View};
+use crate::{Config, DecisionRecord, Environment, GroupId, Groups, Leader, LocalReplica, View};
 
 pub const MS: Duration = Duration::from_millis(1);
 pub const FAILOVER: Duration = Duration::from_millis(350);
 pub const KEYS: Keyspace = Keyspace::DEFAULT;
 
+/// What has happened in a run, by name.
+pub type Counts = BTreeMap<&'static str, u64>;
+
 struct SimEnvironment {
+    node: NodeId,
+    closing: Arc<Mutex<Vec<(NodeId, SlotRange)>>>,
+    failures: Arc<Mutex<BTreeMap<NodeId, String>>>,
     hosts: BTreeMap<GroupId, Arc<dyn Host>>,
     holders: Arc<Mutex<BTreeSet<u16>>>,
 }
@@ -43,8 +49,9 @@ impl Environment for SimEnvironment {
     }
 
     /// Requests go on until the engine stops, which is the worst case.
-    fn drain<'a>(&'a self, _: &'a Arc<Leader>, _: &'a dyn Executor) -> LocalFuture<'a, ()> {
-        Box::pin(async {})
+    fn drain<'a>(&'a self, leader: &'a Arc<Leader>, executor: &'a dyn Executor) -> LocalFuture<'a, ()> {
+        self.closing.lock().extend(leader.client.slots().map(|slots| (self.node, slots)));
+        executor.sleep(2 * MS)
     }
 
     fn stop_serving<'a>(&'a self, _: &'a Arc<Leader>, _: &'a dyn Executor) -> LocalFuture<'a, ()> {
@@ -53,8 +60,9 @@ impl Environment for SimEnvironment {
 
     fn on_failure(&self, group: GroupId, error: Error) {
         // After a crash point, all I/O of the dying process fails.
-        let is_dead = self.hosts[&GroupId(0)].fs().exists("".as_ref()).is_err();
-        assert!(is_dead, "the replica of group {group} has failed: {error}");
+        if self.hosts[&GroupId(0)].fs().exists("".as_ref()).is_ok() {
+            self.failures.lock().insert(self.node, format!("the replica of group {group} has failed: {error}"));
+        }
     }
 }
 
@@ -74,12 +82,31 @@ pub struct Cluster {
     /// What happens at an armed crash point, and how many were reached.
     pub crash_kind: Cell<CrashKind>,
     pub crashes: Cell<u64>,
+    pub link: Link,
+    pub counts: RefCell<Counts>,
+    /// The leaders that have begun to close their engines, for a split or a leadership transfer.
+    pub closing: Arc<Mutex<Vec<(NodeId, SlotRange)>>>,
+    failures: Arc<Mutex<BTreeMap<NodeId, String>>>,
+    /// The running processes, each with the number of disk errors before its start.
+    processes: RefCell<BTreeMap<NodeId, u64>>,
 }
 
 /// Runs `test` on `size` nodes, of which the first three hold data.
 pub fn with_cluster<T>(
     seed: u64,
     size: u16,
+    link: Link,
+    adjust: impl FnOnce(&mut Config),
+    test: impl FnOnce(&Rc<Cluster>) -> T,
+) -> T {
+    with_machines(seed, size, None, link, adjust, test)
+}
+
+/// Without `machine`, each draws its own speeds and scheduler.
+pub fn with_machines<T>(
+    seed: u64,
+    size: u16,
+    machine: Option<SimConfig>,
     link: Link,
     adjust: impl FnOnce(&mut Config),
     test: impl FnOnce(&Rc<Cluster>) -> T,
@@ -113,8 +140,18 @@ pub fn with_cluster<T>(
         drops: RefCell::new(Box::new(|_| false)),
         crash_kind: Cell::new(CrashKind::Machine),
         crashes: Cell::new(0),
+        link,
+        counts: RefCell::default(),
+        closing: Arc::default(),
+        failures: Arc::default(),
+        processes: RefCell::default(),
     });
-    Vec::from_iter((0..size).map(|_| cluster.world.add_machine())).into_iter().for_each(|node| cluster.start(node));
+    for _ in 0..size {
+        cluster.start(match machine.clone() {
+            Some(machine) => cluster.world.add_machine_with(machine, Disk::new()),
+            None => cluster.world.add_machine(),
+        });
+    }
     cluster.wait_until("a leader", || {
         cluster.root_leader().is_some() && cluster.nodes.borrow().len() == usize::from(size)
     });
@@ -130,12 +167,41 @@ pub fn key_in(slots: SlotRange, prefix: &str, nth: usize) -> Vec<u8> {
 }
 
 impl Cluster {
+    pub fn node_ids(&self) -> impl Iterator<Item = NodeId> + use<> {
+        (0..self.size).map(NodeId)
+    }
+
+    pub fn below(&self, bound: u64) -> u64 {
+        self.rng.borrow_mut().below(bound)
+    }
+
+    pub fn count(&self, name: &'static str, count: u64) {
+        *self.counts.borrow_mut().entry(name).or_default() += count;
+    }
+
+    pub fn counted(&self, name: &str) -> u64 {
+        self.counts.borrow().get(name).copied().unwrap_or(0)
+    }
+
+    fn disk_errors(&self, node: NodeId) -> u64 {
+        let counters = self.world.machine(node).counters();
+        counters.faults.values().sum::<u64>() - counters.fault(Fault::Slow)
+    }
+
+    /// Does nothing if the node is running.
     pub fn start(self: &Rc<Self>, node: NodeId) {
+        if self.processes.borrow().contains_key(&node) {
+            return;
+        }
+        self.processes.borrow_mut().insert(node, self.disk_errors(node));
         let (this, sim) = (Rc::clone(self), self.world.machine(node));
         let group_host = |slot| (GroupId(slot), sim.host_at(GroupId(slot).dir().to_str().unwrap()));
         let env = Arc::new(SimEnvironment {
             hosts: (0..SLOTS).step_by(256).map(group_host).collect(),
             holders: Arc::clone(&self.holders),
+            node,
+            closing: Arc::clone(&self.closing),
+            failures: Arc::clone(&self.failures),
         });
         drop(sim.spawn("process", async move {
             if let Err(error) = this.run_node(node, Arc::clone(&env)).await {
@@ -160,7 +226,7 @@ impl Cluster {
                 .create_with(&host.fs(), if self.seed % 3 == 2 { Algorithm::Paxos } else { Algorithm::Raft })?;
         }
         // Snapshots of the root group are the daemon's job, so its log is kept.
-        let raft = RaftOptions { retained_memory_bytes: 1 << 30, ..self.config.raft };
+        let raft = RaftOptions { retained_memory_bytes: 1 << 30, retained_disk_bytes: 1 << 30, ..self.config.raft };
         let root =
             LocalReplica::open(GroupId::ROOT, Arc::clone(&host), Arc::clone(&peers), &sim.executor("raft"), raft)?;
         let groups = Groups::new(self.config.clone(), env, root, Arc::clone(&peers))?;
@@ -183,9 +249,12 @@ impl Cluster {
     pub fn crash(&self, node: NodeId, kind: CrashKind) {
         self.world.crash(node, kind);
         self.nodes.borrow_mut().remove(&node);
+        self.processes.borrow_mut().remove(&node);
+        self.failures.lock().remove(&node);
+        self.count(if kind == CrashKind::Machine { "faults: power losses" } else { "faults: killed processes" }, 1);
     }
 
-    /// A node that reaches an armed crash point is restarted.
+    /// A node that reaches an armed crash point is restarted, as is one that a disk error stops.
     pub fn run_for(self: &Rc<Self>, time: Duration) {
         if let Err(stop) = self.world.run_for(time) {
             let (Stop::Crashed { .. }, Some(node)) = (&stop.stop, stop.machine) else { panic!("{stop}") };
@@ -193,16 +262,65 @@ impl Cluster {
             self.crash(node, self.crash_kind.get());
             self.start(node);
         }
+        let failures = std::mem::take(&mut *self.failures.lock());
+        for (node, failure) in failures {
+            assert!(self.disk_errors(node) > self.processes.borrow()[&node], "node {node}: {failure}");
+            self.crash(node, CrashKind::Machine);
+            self.start(node);
+        }
     }
 
     pub fn wait_until(self: &Rc<Self>, what: &str, mut condition: impl FnMut() -> bool) {
-        let deadline_ns = self.world.now_ns() + 90_000_000_000;
-        while !condition() {
-            let state =
-                || self.root_leader().map(|node| (node.view().groups, node.orders(), node.plan(&node.view(), &[])));
-            assert!(self.world.now_ns() < deadline_ns, "waited in vain for {what}: {:?}", state());
-            self.run_for(20 * MS);
+        self.wait_for(what, 90_000 * MS, || {
+            let is_met = condition();
+            if !is_met {
+                self.run_for(20 * MS);
+            }
+            is_met
+        });
+    }
+
+    /// Repeats `advance`, which runs the world, until it returns true.
+    pub fn wait_for(&self, what: &str, time: Duration, mut advance: impl FnMut() -> bool) {
+        let deadline_ns = self.world.now_ns() + time.as_nanos() as u64;
+        while !advance() {
+            assert!(self.world.now_ns() < deadline_ns, "waited in vain for {what}:\n{}", self.describe());
         }
+    }
+
+    fn describe(&self) -> String {
+        let balancer = self.root_leader().map(|node| (node.orders(), node.plan(&node.view(), &[])));
+        let mut text = format!("orders and plan: {balancer:?}\n");
+        for (id, node) in self.nodes.borrow().iter() {
+            for (group, hosted) in node.hosted.lock().iter() {
+                let state = hosted.replica.as_ref().map(|replica| (replica.report(), replica.raft.status()));
+                text += &format!("node {id}, group {group}: {:?} {state:?}\n", hosted.slots);
+            }
+        }
+        text
+    }
+
+    /// Waits until no group has a prepared record or a decision.
+    pub fn await_no_records(self: &Rc<Self>) {
+        self.block_on(async |cluster| {
+            let has_records = async |leader: Arc<Leader>| {
+                let snapshot = leader.client.snapshot_async().await?;
+                let mut decisions =
+                    leader.client.scan_async(&snapshot, ScanRange::all(DecisionRecord::KEYSPACE)).await?;
+                Ok((decisions.next_ref()?.is_some() || leader.client.has_intents(), leader.client.slots().unwrap()))
+            };
+            // The root group first, whose range is empty.
+            let (mut key, mut next_slot) = (None, 0);
+            while next_slot < SLOTS {
+                match cluster.request(key.as_deref(), has_records).await.unwrap() {
+                    (true, _) => cluster.executor.sleep(10 * MS).await,
+                    (false, slots) => {
+                        next_slot = slots.end();
+                        key = SlotRange::new(next_slot, next_slot + 256).map(|slots| key_in(slots, "", 0));
+                    }
+                }
+            }
+        });
     }
 
     /// Starts a task that belongs to no machine.
@@ -236,8 +354,9 @@ impl Cluster {
     pub fn leaders(&self) -> Vec<(NodeId, Arc<Leader>)> {
         let mut leaders = Vec::new();
         for (id, node) in self.nodes.borrow().iter() {
-            let replicas = Vec::from_iter(node.hosted.lock().values().filter_map(|hosted| hosted.replica.clone()));
-            leaders.extend(replicas.iter().chain([&node.root]).filter_map(|replica| Some((*id, replica.leader()?))));
+            let hosted = node.hosted.lock();
+            let replicas = hosted.values().flat_map(|hosted| &hosted.replica).chain([&node.root]);
+            leaders.extend(replicas.filter_map(|replica| Some((*id, replica.leader()?))));
         }
         leaders
     }
@@ -248,19 +367,29 @@ impl Cluster {
         key: Option<&[u8]>,
         request: impl AsyncFnOnce(Arc<Leader>) -> Result<T> + 'static,
     ) -> Result<T> {
+        self.try_request_at(key, async move |_, leader| request(leader).await).await
+    }
+
+    pub async fn try_request_at<T: 'static>(
+        &self,
+        key: Option<&[u8]>,
+        request: impl AsyncFnOnce(NodeId, Arc<Leader>) -> Result<T> + 'static,
+    ) -> Result<T> {
+        let mut pause = 10 * MS;
         let (node, leader) = loop {
             let mut leaders = self.leaders();
             leaders.retain(|(_, leader)| key.map_or(leader.group.is_root(), |key| leader.client.owns(key)));
             if !leaders.is_empty() {
                 break self.rng.borrow_mut().pick(&leaders).clone();
             }
-            self.executor.sleep(10 * MS).await;
+            self.executor.sleep(pause).await;
+            pause = (2 * pause).min(FAILOVER / 2);
         };
         let sim = self.world.machine(node);
         let executor = sim.executor("client");
         let running = sim.spawn("client", async move {
             leader.admit(&*executor).await?;
-            request(leader).await
+            request(node, leader).await
         });
         timeout(&*self.executor, 3 * FAILOVER, running).await.unwrap_or(Err(Error::Closed))
     }

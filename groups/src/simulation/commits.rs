@@ -3,15 +3,13 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use corering_engine::ScanRange;
-use corering_engine::runtime::peers::NodeId;
-use corering_simulator::{Link, Phase};
+use corering_simulator::{CrashKind, Link, Phase};
 
 use super::cluster::{Cluster, FAILOVER, KEYS, MS, with_cluster};
 use super::drafts::transact;
 use super::{Bug, Canary, backup, finds, for_each_seed};
+use crate::GroupId;
 use crate::frames::{Call, Frame, Message, TxnStep};
-use crate::{DecisionRecord, GroupId};
 
 /// In the first and the last quarter of the slots.
 const PAIR: [&[u8]; 2] = [b"b", b"a"];
@@ -38,44 +36,38 @@ fn append_to_both(cluster: &Rc<Cluster>) -> Option<bool> {
 
 /// Waits until no record is left, and returns the common length of both lists.
 fn check_atomic(cluster: &Rc<Cluster>) -> usize {
+    cluster.await_no_records();
     cluster.block_on(async |cluster| {
-        for key in PAIR {
-            let has_records = async |leader: std::sync::Arc<crate::Leader>| {
-                let snapshot = leader.client.snapshot_async().await?;
-                let mut decisions =
-                    leader.client.scan_async(&snapshot, ScanRange::all(DecisionRecord::KEYSPACE)).await?;
-                Ok(decisions.next_ref()?.is_some() || leader.client.has_intents())
-            };
-            while cluster.request(Some(key), has_records).await.unwrap() {
-                cluster.executor.sleep(10 * MS).await;
-            }
-        }
         let [first, second] = [cluster.get(PAIR[0]).await.unwrap(), cluster.get(PAIR[1]).await.unwrap()];
         assert_eq!(first, second, "torn");
         first.map_or(0, |list| list.len())
     })
 }
 
-/// With one node, both groups stop at once. With three, the crash hits each role.
+/// With one node, both groups stop at once. With three, the crash hits the coordinator's leader, the
+/// participant's leader, and the node that follows both.
 #[test]
 fn a_commit_is_atomic_through_a_crash_at_each_write() {
-    for_each_seed(0..2, |seed| {
+    for_each_seed(0..6, |seed| {
         let nodes = if seed % 2 == 0 { 1 } else { 3 };
         with_two_groups(seed, nodes, |cluster| {
+            cluster.crash_kind.set(if seed % 8 < 4 { CrashKind::Machine } else { CrashKind::Process });
             let mut len = 0;
-            for (role, phase) in [0, 8192].into_iter().flat_map(|group| [(group, Phase::Before), (group, Phase::After)])
+            for (role, phase) in (0..nodes.into()).flat_map(|role: usize| [(role, Phase::Before), (role, Phase::After)])
             {
                 for point in 0.. {
-                    let machine =
-                        cluster.world.machine(cluster.view().groups[&GroupId(role)].leader.unwrap_or(NodeId(0)));
+                    let leaders = Vec::from_iter(cluster.view().groups.values().map(|group| group.leader.unwrap()));
+                    let follower = cluster.node_ids().find(|node| !leaders.contains(node));
+                    let machine = cluster.world.machine(leaders.get(role).copied().or(follower).unwrap());
                     let crashes = cluster.crashes.get();
                     machine.crash_at(machine.crash_points() + point, phase);
                     let has_committed = append_to_both(cluster);
                     let before = std::mem::replace(&mut len, check_atomic(cluster));
+                    assert!((before..=before + 1).contains(&len), "a commit was lost or repeated");
                     assert!(has_committed.is_none_or(|has| len == before + usize::from(has)), "{has_committed:?}");
                     machine.clear_crash_point();
                     if cluster.crashes.get() == crashes {
-                        assert!(point >= 3, "a commit writes a prepare, a decision and a resolve");
+                        assert!(point >= 3 && len > before, "a commit writes a prepare, a decision and a resolve");
                         break;
                     }
                     cluster.run_for(FAILOVER);
@@ -92,15 +84,22 @@ fn commit_in_doubt(cluster: &Rc<Cluster>) {
     let (world, until_ns) = (cluster.world.clone(), cluster.world.now_ns() + 6 * FAILOVER.as_nanos() as u64);
     *cluster.drops.borrow_mut() = Box::new(move |frame| {
         let Some(Frame::Message(Message::Call { call, .. })) = frame else { return false };
-        matches!(call, Call::Outcome(_) | Call::Txn { step: TxnStep::Resolve { .. }, .. }) && world.now_ns() < until_ns
+        // It can ask only after the coordinator has repeated the resolve, and has deleted its decision.
+        matches!(call, Call::Txn { step: TxnStep::Resolve { .. }, .. }) && world.now_ns() < until_ns
+            || matches!(call, Call::Outcome(_)) && world.now_ns() < until_ns + 4 * FAILOVER.as_nanos() as u64
     });
     assert_eq!(append_to_both(cluster), Some(true));
 }
 
+/// A child that had the record would get no resolve, and would find the decision deleted.
 fn split_in_doubt(seed: u64) {
     with_two_groups(seed, 3, |cluster| {
         commit_in_doubt(cluster);
-        cluster.split_into(4);
+        let slots = cluster.view().groups[&GroupId(8192)].slots;
+        cluster.root_leader().unwrap().request_split(slots).unwrap();
+        cluster.wait_until("the split", || cluster.view().groups.len() == 3);
+        cluster.run_for(2 * FAILOVER);
+        assert!(!cluster.leaders().iter().any(|(_, it)| it.client.has_intents()), "torn by a split");
         assert_eq!(check_atomic(cluster), 1);
     });
 }
@@ -166,11 +165,11 @@ fn read_around_a_commit(seed: u64) {
 
 #[test]
 fn late_and_lost_messages_tear_no_commit() {
-    for_each_seed(0..1, split_in_doubt);
     let scenarios = [
         (report_prepare_late as fn(u64), Canary::AbortWhileRunning),
         (resolve_late, Canary::ForgetDecisionEarly),
         (read_around_a_commit, Canary::SkipValidation),
+        (split_in_doubt, Canary::IgnorePrepared),
         (back_up_in_doubt, Canary::IgnorePrepared),
     ];
     for (scenario, canary) in scenarios {

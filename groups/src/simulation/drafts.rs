@@ -7,7 +7,7 @@ use std::sync::Arc;
 use corering_engine::prepared::{Decision, INTENT_CONFLICT, Prepare};
 use corering_engine::runtime::{Executor, LocalFuture};
 use corering_engine::wire::Wire;
-use corering_engine::{Client, CommitTs, Error, Expiry, Keys, Kind, Pending, Result, Tx, WriteOptions};
+use corering_engine::{Client, CommitTs, Expiry, Keys, Kind, Pending, Result, Tx, WriteOptions};
 
 use super::cluster::{Cluster, KEYS};
 use crate::{CallError, CallResult, Draft, Leader, Participant, Transaction};
@@ -81,9 +81,18 @@ impl Draft for ListDraft {
 
 /// Makes one attempt at the leader of the first key. `None`: it had no effect. An error: unknown.
 pub async fn transact(cluster: &Rc<Cluster>, steps: Vec<Step>, reserves: bool) -> Result<Option<Vec<Vec<u8>>>> {
-    let (first, this) = (steps[0].0.clone(), Rc::clone(cluster));
-    let attempt = async move |leader: Arc<Leader>| {
-        let (node, _) = this.leaders().into_iter().find(|(_, it)| Arc::ptr_eq(it, &leader)).ok_or(Error::Closed)?;
+    transact_at(cluster, Some(&steps[0].0.clone()), steps, reserves).await
+}
+
+/// The leader of `key` coordinates, or else the root group's.
+pub async fn transact_at(
+    cluster: &Rc<Cluster>,
+    key: Option<&[u8]>,
+    steps: Vec<Step>,
+    reserves: bool,
+) -> Result<Option<Vec<Vec<u8>>>> {
+    let this = Rc::clone(cluster);
+    let attempt = async move |node, leader: Arc<Leader>| {
         let groups = Arc::clone(&this.nodes.borrow()[&node]);
         let (map, writes) = (Arc::clone(&groups.slot_map()), steps.iter().any(|(_, suffix)| !suffix.is_empty()));
         let mut txn = Transaction::new(groups, Arc::clone(&leader), this.world.machine(node).executor("coordinator"));
@@ -111,5 +120,5 @@ pub async fn transact(cluster: &Rc<Cluster>, steps: Vec<Step>, reserves: bool) -
             decided => decided.map(|()| txn.committed()).map(|()| Some(lists)),
         }
     };
-    cluster.try_request(Some(&first), attempt).await
+    cluster.try_request_at(key, attempt).await
 }

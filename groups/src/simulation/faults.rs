@@ -1,181 +1,167 @@
-//! Laws 18 and 23 to 25: histories stay strictly serializable while the cluster grows, splits and moves under faults.
+//! Laws 18 and 23 to 25: histories stay strictly serializable while the cluster grows, splits and
+//! moves under faults.
 
-use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::time::Duration;
 
 use corering_engine::runtime::peers::NodeId;
-use corering_engine::{Expiry, Kind, WriteOptions};
-use corering_proof::txn::workload::{CheckSummary, check_history};
-use corering_proof::txn::{Action, Outcome, Txn};
-use corering_simulator::{CrashKind, Link, Phase};
+use corering_engine::slots::SlotRange;
+use corering_simulator::Link;
 
-use super::cluster::{Cluster, KEYS, MS, with_cluster};
-use super::drafts::transact;
-use super::{Bug, Canary, EngineCanary, finds, for_each_seed};
-use crate::Config;
+use super::cluster::{Cluster, Counts, FAILOVER, MS, with_cluster};
+use super::nemesis::Nemesis;
+use super::workload::{ABORTED, COMMITTED, SPANNING, UNKNOWN, Workload};
+use super::{Bug, Canary, EngineCanary, finds, for_each_seed, is_soak};
+use crate::report::Order;
+use crate::{Config, GroupId};
 
 const NODES: u16 = 5;
-const GROUPS: u16 = 4;
-const LISTS: u64 = 16;
-const CLIENTS: u32 = 4;
+/// Each seed has at least this many for each split. 250 seeds make 1,000 splits.
+const COMMITS_PER_SPLIT: u64 = 1000;
+const MOVES: &str = "replicas moved";
+const STEP: Duration = Duration::from_millis(2);
 
-#[derive(Default)]
-pub struct History {
-    pub txns: RefCell<Vec<Txn>>,
-    clock: Cell<u64>,
-    pub is_over: Cell<bool>,
-    pub finished_clients: Cell<u32>,
+struct Run {
+    cluster: Rc<Cluster>,
+    workload: Rc<Workload>,
+    nemesis: Nemesis,
+    voters: BTreeMap<GroupId, Vec<NodeId>>,
+    /// The ranges whose split has met a fault of its own.
+    interrupted: BTreeSet<(u16, u16)>,
 }
 
-impl History {
-    pub fn tick(&self) -> u64 {
-        self.clock.replace(self.clock.get() + 1) + 1
+impl Run {
+    /// Starts requests, and runs for up to 65 ms, with each order of magnitude as likely.
+    fn run_into_burst(&self) {
+        self.workload.start_burst(&self.cluster);
+        self.cluster.run_for(Duration::from_micros(self.cluster.below(64 << self.cluster.below(11))));
     }
-}
 
-pub fn list_key(key: u64) -> Vec<u8> {
-    format!("list {key}").into_bytes()
-}
-
-pub fn read_action(key: u64, bytes: &[u8]) -> Action {
-    Action::ReadList { key, values: bytes.as_chunks().0.iter().copied().map(i64::from_le_bytes).collect() }
-}
-
-async fn read(cluster: &Cluster, history: &History, client: u32, key: u64) {
-    let invoked = history.tick();
-    let actions = vec![read_action(key, &cluster.get(&list_key(key)).await.unwrap().unwrap_or_default())];
-    history.txns.borrow_mut().push(Txn {
-        client,
-        actions,
-        invoked,
-        outcome: Outcome::Committed { at: history.tick() },
-    });
-}
-
-async fn append(cluster: &Cluster, history: &History, client: u32, key: u64) {
-    let (invoked, name) = (history.tick(), list_key(key));
-    let appended = cluster.try_request(Some(&name), async move |leader| {
-        let append = leader.client.run(&list_key(key), WriteOptions::default(), move |tx| {
-            let list =
-                [tx.get(KEYS, &list_key(key))?.map_or(&[][..], |list| list.bytes), &invoked.to_le_bytes()].concat();
-            tx.put(KEYS, &list_key(key), &list, Kind::BYTES, Expiry::NEVER)
-        });
-        append.await
-    });
-    let outcome = appended.await.map_or(Outcome::Unknown, |()| Outcome::Committed { at: history.tick() });
-    history.txns.borrow_mut().push(Txn {
-        client,
-        actions: vec![Action::Append { key, value: invoked as i64 }],
-        invoked,
-        outcome,
-    });
-}
-
-/// Reads or appends to several lists.
-async fn transaction(cluster: &Rc<Cluster>, history: &History, client: u32) {
-    let (invoked, below) = (history.tick(), |bound| cluster.rng.borrow_mut().below(bound));
-    let writes = below(3) > 0;
-    let plan = Vec::from_iter(
-        (0..2 + below(4)).map(|_| (below(LISTS), (writes && below(3) > 0).then(|| history.tick() as i64))),
-    );
-    let steps =
-        plan.iter().map(|(key, value)| (list_key(*key), value.iter().flat_map(|it| it.to_le_bytes()).collect()));
-    let (outcome, lists) = match transact(cluster, steps.collect(), below(50) == 0).await {
-        Ok(Some(lists)) => (Outcome::Committed { at: history.tick() }, lists),
-        Ok(None) => (Outcome::Aborted, Vec::new()),
-        Err(_) => (Outcome::Unknown, Vec::new()),
-    };
-    let actions = plan.into_iter().enumerate().filter_map(|(at, (key, value))| match value {
-        Some(value) => Some(Action::Append { key, value }),
-        None => Some(read_action(key, lists.get(at)?)),
-    });
-    history.txns.borrow_mut().push(Txn { client, actions: actions.collect(), invoked, outcome });
-}
-
-async fn run_client(cluster: &Rc<Cluster>, history: &History, client: u32) {
-    while !history.is_over.get() {
-        let [key, choice, pause] = [LISTS, 6, 40].map(|bound| cluster.rng.borrow_mut().below(bound));
-        match choice {
-            0 => read(cluster, history, client, key).await,
-            1 => append(cluster, history, client, key).await,
-            _ => transaction(cluster, history, client).await,
+    /// A split starts only while its voters are healthy, so random faults would seldom hit one.
+    fn interrupt_split(&mut self, leader: NodeId, slots: SlotRange) {
+        let cluster = &self.cluster;
+        let is_split = cluster.nodes.borrow().values().any(|node| node.orders().contains(&Order::Split(slots)));
+        self.run_into_burst();
+        if is_split && self.interrupted.insert((slots.start(), slots.end())) {
+            let mut nodes = self.voters.get(&GroupId::of(slots)).cloned().unwrap_or_default();
+            nodes.push(leader);
+            self.nemesis.interrupt(nodes[cluster.below(nodes.len() as u64) as usize]);
         }
-        cluster.executor.sleep(pause as u32 * MS).await;
     }
-    for key in 0..LISTS {
-        read(cluster, history, client, key).await;
-    }
-    history.finished_clients.update(|count| count + 1);
-}
 
-fn inject_fault(cluster: &Rc<Cluster>) {
-    let below = |bound| cluster.rng.borrow_mut().below(bound);
-    let (world, [node, other]) = (&cluster.world, [(); 2].map(|()| NodeId(below(NODES.into()) as u16)));
-    cluster.crash_kind.set(if below(2) == 0 { CrashKind::Machine } else { CrashKind::Process });
-    world.heal();
-    match below(9) {
-        0 => world.partition(node, other),
-        1 => world.isolate(node),
-        2 => world.pause(node, below(800) as u32 * MS),
-        3 => {
-            cluster.crash(node, cluster.crash_kind.get());
-            cluster.start(node);
+    fn count_moves(&mut self) {
+        for (id, group) in self.cluster.view().groups.into_iter().filter(|(_, group)| group.leader.is_some()) {
+            if let Some(before) = self.voters.insert(id, group.members.voters.clone()) {
+                let added = group.members.voters.iter().filter(|node| !before.contains(node));
+                self.cluster.count(MOVES, added.count() as u64);
+            }
         }
-        4 | 5 => world.machine(node).crash_at(world.machine(node).crash_points() + below(200), Phase::Before),
-        6 => *cluster.holders.lock() = (0..NODES).filter(|at| ![node.0, other.0].contains(at)).collect(),
-        _ => {}
+    }
+
+    /// The rate of requests is such that the splits take about as long as the commits.
+    fn step(&mut self, is_ahead: bool) {
+        let cluster = Rc::clone(&self.cluster);
+        let any_node = || NodeId(cluster.below(NODES.into()) as u16);
+        let closing = cluster.closing.lock().pop();
+        closing.into_iter().for_each(|(node, slots)| self.interrupt_split(node, slots));
+        match cluster.below(3000) {
+            0 => {
+                let drained = any_node();
+                *cluster.holders.lock() = (0..NODES).filter(|node| *node != drained.0).collect();
+            }
+            1..7 => {
+                self.run_into_burst();
+                self.nemesis.strike(any_node());
+            }
+            choice if choice < if is_ahead { 30 } else { 300 } => self.workload.start_burst(&cluster),
+            _ => {}
+        }
+        cluster.run_for(STEP);
+        self.nemesis.repair_until(cluster.world.now_ns());
     }
 }
 
-fn run(seed: u64) -> CheckSummary {
-    // With half of the seeds, a replica that lags needs a snapshot soon.
-    let retain_little = |config: &mut Config| {
+fn run(seed: u64, splits: u64, commits_per_split: u64) -> Counts {
+    let adjust = |config: &mut Config| {
+        config.rebuild_after = 5 * FAILOVER;
+        // The other seeds flush after every few entries, which takes long.
+        if seed % 8 != 1 {
+            (config.options.memtable_bytes, config.raft.segment_bytes) = (1 << 20, 512 << 10);
+        }
+        // With half of the seeds, a replica that lags needs a snapshot soon.
         if seed % 2 == 1 {
             (config.raft.retained_memory_bytes, config.raft.retained_disk_bytes) = (0, 0);
         }
     };
-    with_cluster(
-        seed,
-        NODES,
-        Link { lost: 5000, duplicated: 10_000, ..Link::of_seed(seed) },
-        retain_little,
-        |cluster| {
-            let history = Rc::<History>::default();
-            for (client, history) in (0..CLIENTS).map(|client| (client, Rc::clone(&history))) {
-                cluster.spawn(async move |cluster| run_client(&cluster, &history, client).await);
+    with_cluster(seed, NODES, Link { lost: 1000, duplicated: 3000, ..Link::of_seed(seed) }, adjust, |cluster| {
+        let (workload, voters, interrupted) = Default::default();
+        let mut run =
+            Run { cluster: Rc::clone(cluster), workload, nemesis: Nemesis::new(cluster), voters, interrupted };
+        cluster.wait_until("the growth", || {
+            if cluster.below(4) == 0 {
+                run.workload.start_burst(cluster);
             }
-            cluster.split_into(1);
-            cluster.wait_until("all nodes", || cluster.nodes.borrow().values().all(|node| node.root.slots().is_some()));
-            let mut rounds = 0..;
-            cluster.wait_until("the splits", || {
-                let is_done = cluster.urge_splits(GROUPS) && rounds.next() > Some(4);
-                inject_fault(cluster);
-                let time = cluster.rng.borrow_mut().between(50, 900) as u32 * MS;
-                cluster.run_for(time);
-                is_done
-            });
-            (0..NODES).for_each(|node| cluster.world.machine(NodeId(node)).clear_crash_point());
-            cluster.world.heal();
-            *cluster.holders.lock() = (0..NODES).collect();
-            cluster.settle();
-            history.is_over.set(true);
-            cluster.wait_until("the clients", || history.finished_clients.get() == CLIENTS);
-            check_history(&history.txns.take()).unwrap_or_else(|error| panic!("anomaly: {error:.1500}"))
-        },
-    )
+            cluster.urge_splits(1) && cluster.nodes.borrow().values().all(|node| node.root.slots().is_some())
+        });
+        cluster.holders.lock().insert(3);
+        let (mut ranges, mut next) = (vec![SlotRange::ALL], SlotRange::ALL);
+        cluster.wait_for("the splits, moves and commits", 300_000 * MS, || {
+            let done = ranges.len() as u64 - 1;
+            let is_ahead = cluster.counted(COMMITTED) >= done * commits_per_split;
+            (0..25).for_each(|_| run.step(is_ahead));
+            run.count_moves();
+            if let Some(root) = cluster.root_leader().filter(|_| done < splits) {
+                let halves = next.halves().unwrap();
+                if root.slot_map().ranges().contains(&halves[1]) {
+                    ranges.retain(|slots| *slots != next);
+                    ranges.extend(halves);
+                    next = ranges[cluster.below(2) as usize];
+                } else {
+                    root.request_split(next).unwrap();
+                }
+            }
+            done == splits && is_ahead && cluster.counted(MOVES) > 0
+        });
+        run.nemesis.finish();
+        cluster.settle();
+        run.workload.check(cluster);
+        cluster.await_no_records();
+        cluster.count("splits", cluster.view().groups.len() as u64 - 1);
+        cluster.count("splits with a fault aimed at them", run.interrupted.len() as u64);
+        cluster.count("simulated seconds", cluster.world.now_ns() / 1_000_000_000);
+        cluster.counts.take()
+    })
+}
+
+fn short_run(seed: u64) -> Counts {
+    run(seed, 2, 150)
+}
+
+fn long_run(seed: u64) -> Counts {
+    run(seed, 4, COMMITS_PER_SPLIT)
 }
 
 #[test]
 fn histories_are_strictly_serializable_through_splits_moves_and_faults() {
-    let mut total = CheckSummary::default();
-    for_each_seed(0..4, run).iter().for_each(|summary| total.add(summary));
-    println!("{} splits under faults; {total}", total.histories * u64::from(GROUPS - 1));
-    assert!(total.committed > 4 * total.unknown && total.committed > total.aborted / 2);
+    let mut total = Counts::new();
+    for (name, count) in for_each_seed(0..3, if is_soak() { long_run } else { short_run }).into_iter().flatten() {
+        *total.entry(name).or_default() += count;
+    }
+    total.iter().for_each(|(name, count)| println!("{count:>9} {name}"));
+    let [committed, spanning, aborted, unknown] =
+        [COMMITTED, SPANNING, ABORTED, UNKNOWN].map(|name| total.get(name).copied().unwrap_or(0));
+    assert!(committed > 4 * unknown && committed > aborted / 2 && spanning > committed / 5);
 }
 
 #[test]
-fn the_histories_reveal_planted_bugs() {
+fn both_checkers_find_planted_bugs() {
     for bug in [Bug::Own(Canary::ServeDuringSplit), Bug::Engine(EngineCanary::SplitWithoutFlush)] {
-        finds(bug, "anomaly", 0..4, run);
+        finds(bug, "both checkers find", 0..3, short_run);
+    }
+    // Each of these also has a scenario of its own. Here they show what random faults reach.
+    let rare = [Canary::SkipValidation, Canary::AbortWhileRunning, Canary::ForgetDecisionEarly];
+    for canary in rare.into_iter().filter(|_| is_soak()) {
+        finds(Bug::Own(canary), "both checkers find", 0..50, long_run);
     }
 }

@@ -1,5 +1,5 @@
 //! Whole nodes of this crate, with real engines and Raft, on simulated machines. `SIM_SEEDS` selects
-//! the seeds of the randomized tests.
+//! the seeds, and with them the long variant of each test.
 
 mod backup;
 mod cluster;
@@ -7,8 +7,11 @@ mod commits;
 mod drafts;
 mod faults;
 mod moves;
+mod nemesis;
+mod repairs;
 mod sessions;
 mod splits;
+mod workload;
 
 use std::ops::Range;
 use std::panic::RefUnwindSafe;
@@ -18,12 +21,19 @@ use corering_simulator::harness::{run_seeds, seeds_from_env};
 
 use crate::canary::{Canary, PLANTED};
 
+/// The simulation spends much of its time allocating.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+fn is_soak() -> bool {
+    !seeds_from_env(0..0).is_empty()
+}
+
 fn for_each_seed<T: Send>(seeds: Range<u64>, run: impl Fn(u64) -> T + Sync + RefUnwindSafe) -> Vec<T> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let (results, failures) = run_seeds(seeds_from_env(seeds), threads, 1, |seed| Ok(run(seed)), |_, _| ());
-    if let Some(failure) = failures.into_iter().next() {
-        panic!("SIM_SEEDS={}: {}", failure.seed, failure.message);
-    }
+    let (results, failures) = run_seeds(seeds_from_env(seeds), threads, 5, |seed| Ok(run(seed)), |_, _| ());
+    let failures = Vec::from_iter(failures.iter().map(|it| format!("seed {}: {:.3000}", it.seed, it.message)));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
     results.into_values().collect()
 }
 

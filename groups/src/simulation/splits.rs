@@ -2,19 +2,20 @@
 
 use std::rc::Rc;
 
+use corering_engine::raft::RaftGroup as _;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::{CommitTs, ScanRange, WriteOptions};
 use corering_simulator::{CrashKind, Link, Phase};
 
 use super::cluster::{Cluster, FAILOVER, KEYS, with_cluster};
-use super::{Bug, Canary, EngineCanary, finds, for_each_seed};
+use super::{Bug, Canary, EngineCanary, finds, for_each_seed, is_soak};
 use crate::GroupId;
 use crate::frames::Frame;
 
 const COUNT: u8 = 12;
 const ONLY: NodeId = NodeId(0);
 
-fn write_keys(cluster: &Rc<Cluster>, value: u8) {
+pub fn write_keys(cluster: &Rc<Cluster>, value: u8) {
     cluster.block_on(async move |cluster| {
         for key in 0..COUNT {
             cluster.put(&[key], &[value]).await;
@@ -23,7 +24,7 @@ fn write_keys(cluster: &Rc<Cluster>, value: u8) {
 }
 
 /// Checks that the groups' scans return each key once and with this value. Returns their versions.
-fn check_keys(cluster: &Rc<Cluster>, value: u8) -> Vec<CommitTs> {
+pub fn check_keys(cluster: &Rc<Cluster>, value: u8) -> Vec<CommitTs> {
     cluster.block_on(async move |cluster| {
         let mut found = std::collections::BTreeMap::new();
         for key in 0..COUNT {
@@ -83,7 +84,58 @@ fn a_split_survives_a_crash_at_each_write() {
     let points = for_each_seed(0..2, crash_everywhere);
     println!("crash points: {points:?}");
     assert!(points.iter().all(|points| *points > 50));
-    finds(Bug::Engine(EngineCanary::CommitSplitBeforeChild), "in vain for the splits", 0..2, crash_everywhere);
+    finds(Bug::Engine(EngineCanary::CommitSplitBeforeChild), "in vain for the splits", 0..1, crash_everywhere);
+}
+
+/// Has `node` lead each of its groups in turn, so that its own replicas answer the check.
+pub fn check_replicas_on(cluster: &Rc<Cluster>, node: NodeId, versions: &[CommitTs]) {
+    for id in cluster.view().groups.into_keys() {
+        let Some(replica) = cluster.nodes.borrow()[&node].replica(id) else { continue };
+        cluster.wait_until("a leadership transfer", || {
+            for (_, leader) in cluster.leaders().iter().filter(|(at, leader)| *at != node && leader.group == id) {
+                let _ = leader.raft.transfer_leadership(leader.term, Some(replica.raft.status().id));
+            }
+            replica.leader().is_some()
+        });
+        let client = replica.leader().unwrap().client.clone();
+        for (key, version) in (0..COUNT).zip(versions).filter(|(key, _)| client.owns(&[*key])) {
+            assert_eq!(client.get(KEYS, &[key]).unwrap().map(|value| value.version), Some(*version), "node {node}");
+        }
+    }
+}
+
+/// The seed selects the leader or a follower, and the kind of crash. Returns whether it crashed.
+fn replicated_split_with_crash(seed: u64, point: u64) -> bool {
+    let split = |cluster: &Rc<Cluster>| {
+        cluster.split_into(1);
+        write_keys(cluster, 1);
+        let node = NodeId((cluster.view().groups[&GroupId(0)].leader.unwrap().0 + (seed % 2) as u16) % 3);
+        let (machine, before) = (cluster.world.machine(node), check_keys(cluster, 1));
+        cluster.crash_kind.set(if seed % 8 < 4 { CrashKind::Machine } else { CrashKind::Process });
+        machine.crash_at(machine.crash_points() + point, Phase::Before);
+        cluster.split_into(2);
+        machine.clear_crash_point();
+        cluster.run_for(FAILOVER);
+        cluster.settle();
+        assert_eq!(check_keys(cluster, 1), before);
+        check_replicas_on(cluster, node, &before);
+        write_keys(cluster, 2);
+        assert!(check_keys(cluster, 2).iter().min() > before.iter().max(), "a version was used again");
+        cluster.crashes.get() > 0
+    };
+    with_cluster(seed, 3, Link::RELIABLE, |_| (), split)
+}
+
+/// Returns the number of crash points. Only the long variant tries them all.
+pub fn crash_at_points(seed: u64, run: fn(u64, u64) -> bool) -> u64 {
+    (0..).step_by(if is_soak() { 1 } else { 30 }).find(|point| !run(seed, *point)).unwrap()
+}
+
+#[test]
+fn a_split_survives_crashes_of_its_leader_and_of_a_follower() {
+    let points = for_each_seed(0..2, |seed| crash_at_points(seed, replicated_split_with_crash));
+    println!("crash points: {points:?}");
+    assert!(points.iter().all(|points| *points > 50));
 }
 
 fn split_long_values(seed: u64) {

@@ -1,0 +1,77 @@
+//! A replica that misses a split, or is damaged around one, is rebuilt in both halves.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use corering_engine::raft::RaftGroup as _;
+use corering_engine::runtime::peers::NodeId;
+use corering_simulator::{CrashKind, Link};
+
+use super::cluster::{Cluster, FAILOVER, MS, with_cluster};
+use super::for_each_seed;
+use super::splits::{check_keys, check_replicas_on, write_keys};
+use crate::{Config, GroupId};
+
+/// Splits while a follower is down. `spoil` must make its replica unusable.
+fn check_rebuilt(seed: u64, spoil: fn(&Rc<Cluster>, NodeId)) {
+    let retain_nothing = |config: &mut Config| {
+        (config.raft.retained_memory_bytes, config.raft.retained_disk_bytes) = (0, 0);
+    };
+    with_cluster(seed, 3, Link::RELIABLE, retain_nothing, |cluster| {
+        write_keys(cluster, 1);
+        cluster.split_into(1);
+        cluster.settle();
+        let node = NodeId((cluster.view().groups[&GroupId(0)].leader.unwrap().0 + 1) % 3);
+        split_without(cluster, node);
+        let voters_on_node = || {
+            let leaders = cluster.leaders().into_iter().filter(|(_, leader)| !leader.group.is_root());
+            let members = leaders.flat_map(|(_, leader)| leader.raft.status().members);
+            BTreeSet::from_iter(members.filter(|it| it.node == node && it.is_voter).map(|it| it.id))
+        };
+        cluster.wait_until("both leaders", || voters_on_node().len() == 2);
+        let old = voters_on_node();
+        spoil(cluster, node);
+        cluster.start(node);
+        cluster.wait_until("two new replicas", || voters_on_node().difference(&old).count() == 2);
+        cluster.run_for(2 * FAILOVER);
+        cluster.settle();
+        assert!(cluster.view().groups.values().map(|group| group.members.voters.len()).eq([3, 3]));
+        check_replicas_on(cluster, node, &check_keys(cluster, 1));
+    });
+}
+
+/// Flips a bit near the start of each file of the first group whose path has `part`.
+fn damage(cluster: &Cluster, node: NodeId, part: &str) {
+    cluster.world.machine(node).disk(|disk| {
+        let mut files = disk.files();
+        files.retain(|(path, len)| path.starts_with("groups/00000/") && path.contains(part) && *len > 0);
+        assert!(!files.is_empty(), "no {part} in {:?}", disk.files());
+        files.iter().for_each(|(path, _)| disk.flip_bit(path, 20, 0).unwrap());
+    });
+}
+
+fn split_without(cluster: &Rc<Cluster>, node: NodeId) {
+    cluster.closing.lock().clear();
+    cluster.wait_for("the split", 50 * FAILOVER, || {
+        cluster.run_for(MS);
+        cluster.urge_splits(2) || !cluster.closing.lock().is_empty()
+    });
+    cluster.crash(node, CrashKind::Machine);
+    assert!(!cluster.world.machine(node).host().fs().exists(&GroupId(8192).dir()).unwrap());
+    cluster.split_into(2);
+}
+
+#[test]
+fn a_replica_that_misses_a_split_gets_both_halves_by_snapshots() {
+    for_each_seed(0..3, |seed| check_rebuilt(seed, |cluster, _| (0..30).for_each(|_| write_keys(cluster, 1))));
+}
+
+#[test]
+fn a_replica_whose_log_is_damaged_during_a_split_is_rebuilt() {
+    for_each_seed(0..3, |seed| check_rebuilt(seed, |cluster, node| damage(cluster, node, "/entries/")));
+}
+
+#[test]
+fn a_damaged_table_that_both_halves_share_is_replaced() {
+    for_each_seed(0..3, |seed| check_rebuilt(seed, |cluster, node| damage(cluster, node, "/tables/")));
+}

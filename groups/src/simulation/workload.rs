@@ -1,0 +1,149 @@
+//! Clients that read and append to lists in any groups, and the check of their history.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use corering_engine::{Expiry, Kind, WriteOptions};
+use corering_proof::txn::cross_check::{Verdict, strictly_serializable};
+use corering_proof::txn::{Action, Outcome, Txn, check};
+
+use super::cluster::{Cluster, KEYS};
+use super::drafts::transact_at;
+
+/// The lists in use. One is replaced after every few requests, so that they stay short.
+const WINDOW: u64 = 300;
+const REQUESTS_PER_LIST: u64 = 3;
+/// Some bursts compete for this many lists.
+const HOT_WINDOW: u64 = 8;
+const BURST_MAX: u64 = 40;
+const RUNNING_MAX: u64 = 120;
+
+pub const COMMITTED: &str = "transactions committed";
+pub const SPANNING: &str = "transactions committed over several groups";
+pub const ABORTED: &str = "transactions aborted";
+pub const UNKNOWN: &str = "transactions of unknown outcome";
+
+#[derive(Default)]
+pub struct Workload {
+    history: RefCell<Vec<Txn>>,
+    clock: Cell<u64>,
+    started: Cell<u64>,
+    running: Cell<u64>,
+}
+
+fn list_key(key: u64) -> Vec<u8> {
+    key.to_string().into_bytes()
+}
+
+fn read_action(key: u64, bytes: &[u8]) -> Action {
+    Action::ReadList { key, values: bytes.as_chunks().0.iter().copied().map(i64::from_le_bytes).collect() }
+}
+
+impl Workload {
+    fn tick(&self) -> u64 {
+        self.clock.replace(self.clock.get() + 1) + 1
+    }
+
+    fn record(&self, invoked: u64, outcome: Outcome, actions: Vec<Action>) {
+        self.history.borrow_mut().push(Txn { client: invoked as u32, actions, invoked, outcome });
+    }
+
+    /// Starts requests at the same moment. They conflict more than a steady flow, and share log entries.
+    pub fn start_burst(self: &Rc<Self>, cluster: &Rc<Cluster>) {
+        let (window, count) = if cluster.below(4) == 0 { (HOT_WINDOW, HOT_WINDOW) } else { (WINDOW, BURST_MAX) };
+        let first = self.started.get() / REQUESTS_PER_LIST;
+        for _ in 0..(1 + cluster.below(count)).min(RUNNING_MAX - self.running.get()) {
+            let this = Rc::clone(self);
+            self.started.update(|count| count + 1);
+            self.running.update(|count| count + 1);
+            cluster.spawn(async move |cluster| {
+                let key = || first + cluster.below(window);
+                match cluster.below(12) {
+                    0 => this.read(&cluster, key()).await,
+                    1 => this.append(&cluster, key()).await,
+                    _ => this.transaction(&cluster, (0..2 + cluster.below(3)).map(|_| key()).collect()).await,
+                }
+                this.running.update(|count| count - 1);
+            });
+        }
+    }
+
+    async fn read(&self, cluster: &Cluster, key: u64) {
+        let (invoked, name) = (self.tick(), list_key(key));
+        let read = cluster.try_request(Some(&name), async move |leader| leader.client.get(KEYS, &list_key(key)));
+        if let Ok(list) = read.await {
+            let action = read_action(key, &list.map(|list| list.bytes).unwrap_or_default());
+            self.record(invoked, Outcome::Committed { at: self.tick() }, vec![action]);
+            cluster.count("single reads", 1);
+        }
+    }
+
+    async fn append(&self, cluster: &Cluster, key: u64) {
+        let (invoked, name) = (self.tick(), list_key(key));
+        let appended = cluster.try_request(Some(&name), async move |leader| {
+            let append = leader.client.run(&list_key(key), WriteOptions::default(), move |tx| {
+                let list = tx.get(KEYS, &list_key(key))?.map_or(&[][..], |list| list.bytes);
+                let list = [list, &invoked.to_le_bytes()].concat();
+                tx.put(KEYS, &list_key(key), &list, Kind::BYTES, Expiry::NEVER)
+            });
+            append.await
+        });
+        let outcome = match appended.await {
+            Ok(()) => Outcome::Committed { at: self.tick() },
+            Err(error) if error.is_lost_race() => Outcome::Aborted,
+            Err(_) => Outcome::Unknown,
+        };
+        cluster.count("single writes", matches!(outcome, Outcome::Committed { .. }).into());
+        self.record(invoked, outcome, vec![Action::Append { key, value: invoked as i64 }]);
+    }
+
+    async fn transaction(&self, cluster: &Rc<Cluster>, keys: Vec<u64>) {
+        let (invoked, may_write) = (self.tick(), cluster.below(4) > 0);
+        let value = || (may_write && cluster.below(3) > 0).then(|| self.tick() as i64);
+        let plan = Vec::from_iter(keys.iter().map(|key| (*key, value())));
+        let steps =
+            plan.iter().map(|(key, value)| (list_key(*key), value.iter().flat_map(|it| it.to_le_bytes()).collect()));
+        // Groups never merge, so an outdated map errs towards too few.
+        let spans = cluster.nodes.borrow().values().next().is_some_and(|node| {
+            BTreeSet::from_iter(keys.iter().filter_map(|key| node.slot_map().group_of(&list_key(*key)))).len() > 1
+        });
+        let coordinator = (cluster.below(16) > 0).then(|| list_key(keys[0]));
+        let result = transact_at(cluster, coordinator.as_deref(), steps.collect(), cluster.below(500) == 0).await;
+        let (name, outcome, lists) = match result {
+            Ok(Some(lists)) => (COMMITTED, Outcome::Committed { at: self.tick() }, lists),
+            Ok(None) => (ABORTED, Outcome::Aborted, Vec::new()),
+            Err(_) => (UNKNOWN, Outcome::Unknown, Vec::new()),
+        };
+        cluster.count(name, 1);
+        if name == COMMITTED && spans {
+            cluster.count(SPANNING, 1);
+            let writes = plan.iter().any(|(_, value)| value.is_some());
+            cluster.count("transactions committed over several groups, with writes", writes.into());
+        }
+        let actions = plan.into_iter().enumerate().filter_map(|(at, (key, value))| match value {
+            Some(value) => Some(Action::Append { key, value }),
+            None => Some(read_action(key, lists.get(at)?)),
+        });
+        self.record(invoked, outcome, actions.collect());
+    }
+
+    /// Reads every list once more, so that no lost write escapes, and runs both checkers.
+    pub fn check(self: &Rc<Self>, cluster: &Rc<Cluster>) {
+        cluster.wait_until("the clients", || self.running.get() == 0);
+        let this = Rc::clone(self);
+        cluster.block_on(async move |cluster| {
+            for key in 0..this.started.get() / REQUESTS_PER_LIST + WINDOW {
+                let (invoked, list) = (this.tick(), cluster.get(&list_key(key)).await.unwrap().unwrap_or_default());
+                this.record(invoked, Outcome::Committed { at: this.tick() }, vec![read_action(key, &list)]);
+            }
+        });
+        let history = self.history.take();
+        let involved = |txns: &[usize]| Vec::from_iter(txns.iter().take(8).map(|at| &history[*at]));
+        match (check(&history).first().map(|first| (first, involved(&first.txns))), strictly_serializable(&history)) {
+            (None, Verdict::Valid) => cluster.count("histories that both checkers accept", 1),
+            (Some(first), Verdict::Invalid(names)) => panic!("both checkers find an anomaly: {names:?}, {first:?}"),
+            verdicts => panic!("one checker does not accept the history: {verdicts:?}"),
+        }
+    }
+}
