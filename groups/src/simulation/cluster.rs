@@ -82,6 +82,8 @@ pub struct Cluster {
     /// What happens at an armed crash point, and how many were reached.
     pub crash_kind: Cell<CrashKind>,
     pub crashes: Cell<u64>,
+    /// Whether transactions send all commands in advance, as `EXEC` does.
+    pub runs_ahead: Cell<bool>,
     pub link: Link,
     pub counts: RefCell<Counts>,
     /// The leaders that have begun to close their engines, for a split or a leadership transfer.
@@ -140,6 +142,7 @@ pub fn with_machines<T>(
         drops: RefCell::new(Box::new(|_| false)),
         crash_kind: Cell::new(CrashKind::Machine),
         crashes: Cell::new(0),
+        runs_ahead: Cell::new(false),
         link,
         counts: RefCell::default(),
         closing: Arc::default(),

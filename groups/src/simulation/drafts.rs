@@ -101,6 +101,10 @@ pub async fn transact_at(
             if reserves {
                 txn.reserve(BTreeSet::from_iter(steps.iter().filter_map(|(key, _)| map.group_of(key)))).await?;
             }
+            if this.runs_ahead.get() {
+                let foreign = steps.iter().filter(|(key, _)| !leader.client.owns(key));
+                txn.run_ahead(foreign.filter_map(|step| Some((map.group_of(&step.0)?, step.to_wire())))).await?;
+            }
             for step in steps {
                 lists.push(match map.group_of(&step.0) {
                     Some(group) if !leader.client.owns(&step.0) => {

@@ -52,6 +52,7 @@ impl Workload {
     /// Starts requests at the same moment. They conflict more than a steady flow, and share log entries.
     pub fn start_burst(self: &Rc<Self>, cluster: &Rc<Cluster>) {
         let (window, count) = if cluster.below(4) == 0 { (HOT_WINDOW, HOT_WINDOW) } else { (WINDOW, BURST_MAX) };
+        cluster.runs_ahead.set(cluster.below(2) == 0);
         let first = self.started.get() / REQUESTS_PER_LIST;
         for _ in 0..(1 + cluster.below(count)).min(RUNNING_MAX - self.running.get()) {
             let this = Rc::clone(self);
