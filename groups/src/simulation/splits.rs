@@ -204,3 +204,37 @@ fn a_parent_keeps_its_replicas_until_its_child_has_committed() {
     for_each_seed(0..1, drain_while_child_is_cut_off);
     finds(Bug::Own(Canary::MoveBeforeChildCommits), "the parent has moved", 0..1, drain_while_child_is_cut_off);
 }
+
+/// Each half has one sorted run, so the compaction that starts at its open drops all foreign keys.
+#[test]
+fn both_halves_serve_before_their_compactions_end() {
+    let mut machine = corering_simulator::SimConfig::of_seed(0);
+    machine.latency = corering_simulator::Latency {
+        transfer_ns: (5_000_000, 5_000_000),
+        sync_ns: (1_000, 1_000),
+        name_ns: (1_000, 1_000),
+        tail_one_in: u64::MAX,
+    };
+    let one_run = |config: &mut crate::Config| config.options.memtable_bytes = 64 << 20;
+    super::cluster::with_machines(0, 1, Some(machine), Link::RELIABLE, one_run, |cluster| {
+        cluster.split_into(1);
+        cluster.block_on(async |cluster| {
+            for key in 0..=u8::MAX {
+                let value = Vec::from_iter((0..8192).flat_map(|_| cluster.below(u64::MAX).to_le_bytes()));
+                cluster.put(&[key], &value).await;
+            }
+        });
+        let mut foreign_bytes = std::collections::BTreeMap::new();
+        cluster.wait_until("both halves serve", || {
+            cluster.urge_splits(2);
+            for (_, leader) in cluster.leaders() {
+                if leader.client.slots().is_some_and(|slots| slots.len() == 8192) {
+                    foreign_bytes.entry(leader.group).or_insert(leader.client.table_bytes().1);
+                }
+            }
+            foreign_bytes.len() == 2
+        });
+        assert!(foreign_bytes.values().all(|bytes| *bytes > 0), "{foreign_bytes:?}");
+        cluster.settle();
+    });
+}
