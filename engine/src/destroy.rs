@@ -19,7 +19,7 @@ use corering_format::superblock::Superblock;
 use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host, LockError, OpenMode};
 
-use crate::backup::is_backup;
+use crate::backup::{is_backup, is_group_dir};
 
 /// The result of [`destroy`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub fn destroy_on(host: &dyn Host) -> Result<DestroyReport> {
     if remover.has_database()? {
         remover.report.existed = true;
         remover.mark()?;
-        remover.remove_all()?;
+        remover.remove_all(host)?;
     }
     Ok(remover.report)
 }
@@ -137,13 +137,14 @@ impl Remover {
         }
     }
 
-    fn remove_all(&mut self) -> Result<()> {
+    fn remove_all(&mut self, host: &dyn Host) -> Result<()> {
         for name in self.list("")? {
             let path = Path::new(&name);
             match TopEntry::parse(&name) {
                 Some(TopEntry::Lock) => {}
-                // Each replica in it is a database of its own.
-                Some(TopEntry::Groups) => self.remove_dir_of(path, |_| false)?,
+                Some(TopEntry::Groups) => {
+                    self.remove_dir(path, |this, path, name| this.remove_group(host, path, name))?
+                }
                 Some(TopEntry::Shard(shard)) => self.remove_shard(&ShardPaths::of(shard))?,
                 Some(TopEntry::Entries) => self.remove_dir_of(path, is_segment)?,
                 Some(_) => self.remove_file(path)?,
@@ -156,6 +157,17 @@ impl Remover {
         self.sync()?;
         self.remove_file(Path::new(DESTROYING_FILE))?;
         self.sync()
+    }
+
+    /// Removes a cluster node's replica of a data group, which is a database of its own.
+    fn remove_group(&mut self, host: &dyn Host, path: &Path, name: &str) -> Result<()> {
+        if !is_group_dir(name) || self.fs.list(path).is_err() {
+            return self.remove_file_if(false, path);
+        }
+        let mut replica = Remover { fs: host.fs_at(&self.fs.root().join(path))?, report: DestroyReport::default() };
+        replica.remove_all(host)?;
+        self.report.files += replica.report.files;
+        self.remove_dir_of(path, |_| false)
     }
 
     fn remove_shard(&mut self, paths: &ShardPaths) -> Result<()> {

@@ -11,15 +11,17 @@ use std::sync::Arc;
 
 pub use corering_base::encryption_key::{EncryptionKey, KeyMismatch};
 use corering_base::error::{Error, Result};
-use corering_base::layout::{KEYRING_FILE, SUPERBLOCK_FILE, TopEntry};
+use corering_base::ids::ShardId;
+use corering_base::layout::{KEYRING_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry};
 use corering_base::options::Options;
+use corering_format::encrypted_record::NOT_AUTHENTIC;
 use corering_format::keyring::{Keyring, Keys};
 use corering_format::mirror_file::MirrorFile;
 use corering_runtime::cipher::Cipher;
 use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host};
 
-use crate::backup::{is_backup, list, lock, read_backup_root};
+use crate::backup::{is_backup, is_cluster_backup, list, lock, read_backup_root};
 use crate::shard::recover::sync_dir;
 
 /// Returns a host that reads and writes the existing database or backup in `host`'s directory.
@@ -36,7 +38,27 @@ pub fn unlock(host: Arc<dyn Host>, key: Option<&EncryptionKey>) -> Result<Arc<dy
 
 /// Like [`unlock`], for a directory of this machine.
 pub fn unlock_dir(dir: &Path, key: Option<&EncryptionKey>) -> Result<Arc<dyn Host>> {
+    check_keyring(dir, key)?;
     unlock(Arc::new(Machine::new(dir, false)?), key)
+}
+
+/// Fails like a wrong key if the keyring in `dir` opens with `key`, but is another database's: the
+/// first records have valid checksums, and none of them decrypts. Ignores all other problems.
+#[doc(hidden)]
+pub fn check_keyring(dir: &Path, key: Option<&EncryptionKey>) -> Result<()> {
+    let is_foreign = |error: Error| matches!(error, Error::Corrupt { what, .. } if what == NOT_AUTHENTIC);
+    let fits_nothing = || -> Result<bool> {
+        let fs = unlock(Arc::new(Machine::new(dir, false)?), key)?.fs();
+        let records = [Path::new(SUPERBLOCK_FILE), &ShardPaths::of(ShardId(0)).manifest];
+        Ok(records.iter().all(|path| MirrorFile::peek(&fs, path).is_err_and(is_foreign)))
+    };
+    if key.is_some()
+        && fits_nothing().unwrap_or(false)
+        && let Error::InvalidArgument { what } = KeyMismatch::Wrong.error(dir)
+    {
+        return Err(Error::invalid(format!("{what}: its file `keyring` belongs to another database")));
+    }
+    Ok(())
 }
 
 /// Like [`unlock`], for a writer. It creates the keyring in a directory without data, and repairs
@@ -57,6 +79,7 @@ pub fn unlock_or_create(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Arc
 /// Replaces the master key of the closed database or the backup in `dir`. Only the keyring is
 /// written. After a crash one of the two keys fits, and the same call completes the rotation.
 pub fn rotate_key(dir: &Path, old: &EncryptionKey, new: &EncryptionKey) -> Result<()> {
+    check_keyring(dir, Some(old))?;
     rotate_key_on(&(Arc::new(Machine::new(dir, false)?) as _), old, new)
 }
 
@@ -156,7 +179,7 @@ fn open_keyring(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Keys> {
     if let Some(keyring) = read_keyring(&fs)? {
         return keyring.open(&Cipher::new(key, host)).ok_or_else(|| KeyMismatch::Wrong.error(&fs.root()));
     }
-    if !has_data(&fs)? {
+    if !has_data(&fs)? && !is_cluster_backup(&list(&fs, "")?) {
         return Err(Error::invalid(format!("{} holds no database", fs.root().display())));
     }
     let root_error = match is_backup(&fs)? {

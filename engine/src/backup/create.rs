@@ -25,7 +25,7 @@ use super::capture::{Capture, ShardCapture};
 use super::copier::{TableCopier, TransferMethod};
 use super::emptiness::is_empty;
 use super::restore::open_backup_table;
-use super::store::{BackupStore, backup_table_path};
+use super::store::{BackupStore, backup_table_path, check_data_key, has_data};
 use super::{Backup, BackupOptions, BackupReport, LostRange};
 use crate::client::Client;
 use crate::encryption::copy_keyring;
@@ -41,11 +41,11 @@ pub async fn create_backup(
     let Some(first) = client.shards().first() else { return Err(Error::Closed) };
     let source = first.with_core(|core| Arc::clone(&core.log().dir().fs));
     let store = BackupStore::open(Arc::clone(dest))?;
-    store.check_data_key()?;
+    check_data_key(dest)?;
     let record = client.root().record();
     // Each replica of a cluster has an identity of its own, and any of them may be the leader that
     // makes the next backup. But an empty cluster may have been recreated after a loss of all nodes.
-    if !options.replace_other && (!record.is_replica || (is_empty(client) && store.has_data()?)) {
+    if !options.replace_other && (!record.is_replica || (is_empty(client) && has_data(dest)?)) {
         check_lineage(&store, &source, record.db_id)?;
     }
     copy_keyring(&source, dest)?;

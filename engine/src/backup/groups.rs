@@ -1,71 +1,229 @@
-//! The backup of a cluster with several groups: a directory with one ordinary backup for each group.
-//! A restore merges them into one standalone database.
+//! The backup directory of a cluster with several groups. Each group's leader writes a subdirectory.
 //!
-//! Guards: a restore needs the root group's backup, which is written last, and each slot once.
+//! ```text
+//!  complete-ID  started-ID  keyring  root/image-ID  root/tables/  00000/image-ID  00000/tables/ ...
+//! ```
+//!
+//! Guards: the newest `complete-ID` names the backup. It appears once all images of that id are
+//! durable, and nothing of an earlier backup is removed before that.
+//! Crash leaves: the earlier backup or the new one, and files that the next backup reuses or removes.
 //! Leaves to the caller: taking all captures at one moment (law 27).
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::{Keyspace, Lsn, ShardId};
-use corering_base::layout::ShardPaths;
-use corering_base::now::Now;
-use corering_base::options::Compression;
+use corering_base::layout::SUPERBLOCK_FILE;
 use corering_base::pending::{Pending, pending};
-use corering_base::ring::Ring;
-use corering_base::slots::{SlotRange, slot_of};
+use corering_base::slots::SlotRange;
 use corering_format::backup::BackupRoot;
-use corering_format::manifest::Manifest;
-use corering_format::placement::{is_stored_on, slot_key};
-use corering_format::superblock::Superblock;
-use corering_lsm::compaction::{Retention, RunTarget, TABLE_BYTES, WriteExtent, write_run};
-use corering_lsm::source::Source;
-use corering_lsm::table_set::{Run, open_table};
-use corering_runtime::host::Machine;
-use corering_runtime::{Executor, Fs, Host, ShardMain};
+use corering_runtime::{Fs, Host, OpenMode, ShardMain};
 
 use super::capture::Capture;
 use super::create::write_backup;
-use super::restore::{begin_restore, finish_restore, restored_env};
-use super::store::{BACKUP_ROOT_FILE, BackupStore, list, read_backup_root_in};
-use super::{BackupReport, RestoreReport, TableCopier, backup_table_path, open_backup_table, restored_superblock};
-use crate::encryption::{EncryptionKey, copy_keyring, has_keyring, unlock_dir};
+use super::emptiness::is_empty;
+use super::restore::DirLock;
+use super::store::{
+    BACKUP_ROOT_FILE, BackupStore, TABLES, UNFINISHED, check_data_key, has_data, list, list_destination, lock,
+    read_root_file,
+};
+use super::{BackupReport, TableCopier};
+use crate::encryption::copy_keyring;
 use crate::engine::Engine;
-use crate::shard::recover::{ShardEnv, create_shard};
+use crate::shard::recover::sync_dir;
+use crate::wire_structs;
 
 /// The root group's directory in a backup. The others are named by their first slot, in five digits.
 pub const ROOT_GROUP_DIR: &str = "root";
+const STARTED: &str = "started";
+const COMPLETE: &str = "complete";
+
+/// Names one backup of a cluster. A later backup in the same directory has a greater id.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct BackupId {
+    unix_ms: u64,
+    cluster: u64,
+}
+
+impl BackupId {
+    fn file(self, kind: &str) -> PathBuf {
+        format!("{kind}-{}-{:016x}", self.unix_ms, self.cluster).into()
+    }
+
+    pub fn of_file(kind: &str, name: &str) -> Option<BackupId> {
+        let (time, cluster) = name.strip_prefix(kind)?.strip_prefix('-')?.split_once('-')?;
+        Some(BackupId { unix_ms: time.parse().ok()?, cluster: u64::from_str_radix(cluster, 16).ok()? })
+    }
+
+    fn of_marker(name: &str) -> Option<BackupId> {
+        BackupId::of_file(STARTED, name).or_else(|| BackupId::of_file(COMPLETE, name))
+    }
+}
+
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ClusterBackupOptions {
+    pub dir: String,
+    /// `dir` may be another directory on each node. The operator gathers the parts.
+    pub is_per_node: bool,
+    /// Replace the backup of another cluster.
+    pub replace_other: bool,
+}
+
+/// Where the leaders write one backup.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BackupTarget {
+    id: BackupId,
+    options: ClusterBackupOptions,
+}
+
+wire_structs! {
+    BackupId { unix_ms, cluster }
+    ClusterBackupOptions { dir, is_per_node, replace_other }
+    BackupTarget { id, options }
+}
+
+/// A backup in progress, at the node that coordinates it. All its methods block.
+#[doc(hidden)]
+pub struct ClusterBackup {
+    pub target: BackupTarget,
+    fs: Arc<dyn Fs>,
+    _lock: DirLock,
+}
+
+impl ClusterBackup {
+    /// `host` is that of the node's root replica, which has the keyring.
+    pub fn begin(host: &dyn Host, cluster: u64, options: ClusterBackupOptions) -> Result<ClusterBackup> {
+        let fs = host.fs_at(Path::new(&options.dir))?;
+        list_destination(&fs, is_cluster_entry)?;
+        let (_lock, earlier) = (lock(&fs)?, latest(&fs)?);
+        if earlier.is_some_and(|earlier| earlier.cluster != cluster) && !options.replace_other {
+            return Err(other_backup_error(&fs));
+        }
+        check_data_key(&fs)?;
+        copy_keyring(&host.fs(), &fs)?;
+        let taken = list(&fs, "")?.into_iter().filter_map(|name| BackupId::of_marker(&name));
+        let unix_ms = taken.map(|id| id.unix_ms.saturating_add(1)).fold(host.clock().wall_ms(), u64::max);
+        let id = BackupId { unix_ms, cluster };
+        fs.open(&id.file(STARTED), OpenMode::CreateNew)
+            .map_err(|error| Error::io("create", fs.root().join(id.file(STARTED)), error))?;
+        Ok(ClusterBackup { target: BackupTarget { id, options }, fs, _lock })
+    }
+
+    /// A backup of one group names no cluster. An empty cluster must not replace it, because that may
+    /// have been created after the loss of all nodes.
+    pub fn admit_empty_cluster(&self) -> Result<()> {
+        let is_refused = !self.target.options.replace_other && has_data(&self.fs)?;
+        if is_refused { Err(other_backup_error(&self.fs)) } else { Ok(()) }
+    }
+
+    /// The commit point. All groups must have written their images.
+    pub fn complete(&self) -> Result<()> {
+        let [from, to] = [STARTED, COMPLETE].map(|kind| self.target.id.file(kind));
+        self.fs.rename(&from, &to).map_err(|error| Error::io("rename", self.fs.root().join(from), error))?;
+        sync_dir(&self.fs, Path::new(""))?;
+        if self.fs.exists(Path::new(TABLES)).unwrap_or(false) {
+            self.remove_backup_of_one_group()?;
+        }
+        Ok(())
+    }
+
+    fn remove_backup_of_one_group(&self) -> Result<()> {
+        remove_files(&self.fs, "", |name| name == BACKUP_ROOT_FILE)?;
+        for dir in [UNFINISHED, TABLES].into_iter().filter(|dir| self.fs.exists(Path::new(dir)).unwrap_or(false)) {
+            remove_files(&self.fs, dir, |_| true)?;
+            self.fs.remove_dir(Path::new(dir)).map_err(|error| Error::io("remove", self.fs.root().join(dir), error))?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for ClusterBackup {
+    fn drop(&mut self) {
+        // It is gone already if the backup is complete.
+        let _ = self.fs.remove_file(&self.target.id.file(STARTED));
+    }
+}
+
+fn other_backup_error(fs: &Arc<dyn Fs>) -> Error {
+    Error::invalid(format!(
+        "{} holds a backup of another database: choose another directory, or overwrite it with `corering backup --replace`",
+        fs.root().display()
+    ))
+}
+
+fn remove_files(fs: &Arc<dyn Fs>, dir: &str, is_obsolete: impl Fn(&str) -> bool) -> Result<()> {
+    for path in list(fs, dir)?.iter().filter(|name| is_obsolete(name)).map(|name| Path::new(dir).join(name)) {
+        fs.remove_file(&path).map_err(|error| Error::io("remove", fs.root().join(path), error))?;
+    }
+    sync_dir(fs, Path::new(dir))
+}
+
+impl BackupTarget {
+    /// Once this backup is complete: removes from this machine what only earlier ones need. Blocks.
+    pub fn remove_earlier(&self, host: &dyn Host) -> Result<()> {
+        let (dir, replaces_other) = (Path::new(&self.options.dir), self.options.replace_other);
+        let is_earlier = |id: BackupId| id < self.id && (id.cluster == self.id.cluster || replaces_other);
+        let top = host.fs_at(dir)?;
+        remove_files(&top, "", |name| BackupId::of_marker(name).is_some_and(is_earlier))?;
+        for group in list(&top, "")?.iter().filter(|name| is_group_dir(name)) {
+            let store = BackupStore::of_group(host.fs_at(&dir.join(group))?, self.id.file(BACKUP_ROOT_FILE))?;
+            let (fs, image_id) = (&store.fs, |name: &str| BackupId::of_file(BACKUP_ROOT_FILE, name));
+            remove_files(fs, "", |name| image_id(name).is_some_and(is_earlier))?;
+            let mut listed = HashSet::new();
+            for name in list(fs, "")?.iter().filter(|name| image_id(name).is_some()) {
+                listed.extend(read_root_file(fs, Path::new(name))?.tables().map(|table| table.file_name()));
+            }
+            remove_files(fs, TABLES, |name| !listed.contains(name))?;
+        }
+        Ok(())
+    }
+
+    fn open_group(&self, host: &dyn Host, group_dir: &str) -> Result<BackupStore> {
+        let (dir, marker) = (Path::new(&self.options.dir), self.id.file(STARTED));
+        let top = host.fs_at(dir)?;
+        let is_shared = top.exists(&marker).map_err(|error| Error::io("look for", dir.join(marker), error))?;
+        if !is_shared && !self.options.is_per_node {
+            return Err(Error::invalid(format!(
+                "the nodes do not share {}: use a shared file system, or `corering cluster backup --per-node`",
+                dir.display()
+            )));
+        }
+        list_destination(&top, is_cluster_entry)?;
+        BackupStore::of_group(host.fs_at(&dir.join(group_dir))?, self.id.file(BACKUP_ROOT_FILE))
+    }
+}
 
 /// A group's state at one moment. It keeps memtables and tables alive.
-pub struct GroupCapture(Capture);
+pub struct GroupCapture {
+    capture: Capture,
+    /// Whether the group has no data.
+    pub is_empty: bool,
+}
 
 impl Engine {
     /// Captures every commit so far. It takes about as long as a write.
     #[doc(hidden)]
     pub async fn capture_group(&self) -> Result<GroupCapture> {
-        Capture::take_without_flush(&self.client()).await.map(GroupCapture)
+        let client = self.client();
+        Ok(GroupCapture { capture: Capture::take_without_flush(&client).await?, is_empty: is_empty(&client) })
     }
 
-    /// Writes a capture of this engine into a directory that holds no backup yet.
+    /// Writes a capture of this engine beside the group's earlier images.
     #[doc(hidden)]
-    pub fn back_up_group(&self, GroupCapture(capture): GroupCapture, dest: PathBuf) -> Pending<BackupReport> {
+    pub fn back_up_group(
+        &self,
+        capture: GroupCapture,
+        target: BackupTarget,
+        group_dir: String,
+    ) -> Pending<BackupReport> {
         let (host, (done, report)) = (Arc::clone(self.host()), pending(None));
         let write = async move |executor| {
-            let dest = host.fs_at(&dest)?;
-            if list(&dest, "")?.iter().any(|name| name == BACKUP_ROOT_FILE) {
-                return Err(Error::invalid(format!(
-                    "{} already holds a backup: choose a new directory",
-                    dest.root().display()
-                )));
-            }
-            let (copier, store) = (TableCopier::new(executor, &host.clock()), BackupStore::open(Arc::clone(&dest))?);
-            // Only the root group has one. The others use its data key.
-            if has_keyring(&host.fs())? {
-                copy_keyring(&host.fs(), &dest)?;
-            }
-            Ok(write_backup(&copier, capture, &host.fs(), &store).await?.report)
+            let (copier, store) = (TableCopier::new(executor, &host.clock()), target.open_group(&*host, &group_dir)?);
+            let written = write_backup(&copier, capture.capture, &host.fs(), &store).await;
+            Ok(written.inspect_err(|_| drop(store.clear_unfinished()))?.report)
         };
         let task: ShardMain = Box::new(move |executor| Box::pin(async move { done.complete(write(executor).await) }));
         let started = self.backups().workers.start(&**self.host(), "corering-image", task);
@@ -73,34 +231,50 @@ impl Engine {
     }
 }
 
-fn is_group_dir(name: &str) -> bool {
+pub(crate) fn is_group_dir(name: &str) -> bool {
     name == ROOT_GROUP_DIR || name.len() == 5 && name.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-pub(super) fn is_cluster_backup(source: &Arc<dyn Fs>) -> Result<bool> {
-    let names = list(source, "")?;
-    Ok(names.iter().any(|name| is_group_dir(name)) && names.iter().all(|name| name != BACKUP_ROOT_FILE))
+pub(super) fn is_cluster_entry(name: &str) -> bool {
+    is_group_dir(name) || BackupId::of_marker(name).is_some()
 }
 
-/// Unlocks any backup. That of a cluster has its keyring in the root group's directory.
-pub(super) fn unlock_backup(dir: &Path, key: Option<&EncryptionKey>) -> Result<Arc<dyn Fs>> {
-    let (fs, root) = (Machine::new(dir, false)?.fs(), dir.join(ROOT_GROUP_DIR));
-    let unlocked = unlock_dir(if is_cluster_backup(&fs)? && root.exists() { &root } else { dir }, key)?.fs();
-    Ok(unlocked.cipher().map(|cipher| cipher.attach_to_fs(&fs)).unwrap_or(fs))
+pub(super) fn is_complete_marker(name: &str) -> bool {
+    BackupId::of_file(COMPLETE, name).is_some()
 }
 
-struct GroupBackup {
-    dir: PathBuf,
-    slots: SlotRange,
-    image: BackupRoot,
+fn latest(fs: &Arc<dyn Fs>) -> Result<Option<BackupId>> {
+    Ok(list(fs, "")?.iter().filter_map(|name| BackupId::of_file(COMPLETE, name)).max())
 }
 
-/// Returns the groups in the order of their slots, and the root group last.
-fn read_groups(source: &Arc<dyn Fs>) -> Result<Vec<GroupBackup>> {
+/// Whether a directory with these entries holds a backup of several groups, or a part of one. A
+/// backup from before the cluster grew counts until its successor is complete.
+pub(crate) fn is_cluster_backup(names: &[String]) -> bool {
+    names.iter().any(|name| is_complete_marker(name))
+        || names.iter().any(|name| is_cluster_entry(name))
+            && names.iter().all(|name| name != BACKUP_ROOT_FILE && name != SUPERBLOCK_FILE)
+}
+
+pub(crate) struct GroupBackup {
+    pub dir: PathBuf,
+    pub slots: SlotRange,
+    pub image: BackupRoot,
+}
+
+/// Returns the groups of the latest backup in the order of their slots, and the root group last.
+pub(crate) fn read_groups(source: &Arc<dyn Fs>) -> Result<Vec<GroupBackup>> {
+    let incomplete = |cause: &str| {
+        let (dir, hint) = (source.root(), "After `--per-node`, copy the directories of all nodes into one");
+        Error::invalid(format!("{} is not a complete backup of a cluster: {cause}. {hint}", dir.display()))
+    };
+    let id = latest(source)?.ok_or_else(|| incomplete("it has no file `complete-…`"))?;
     let mut groups = Vec::new();
-    for name in list(source, "")?.into_iter().filter(|name| is_group_dir(name)) {
-        let image = read_backup_root_in(source, Path::new(&name))?;
-        groups.extend(image.superblock.slots.map(|slots| GroupBackup { dir: name.into(), slots, image }));
+    for dir in list(source, "")?.into_iter().filter(|name| is_group_dir(name)).map(PathBuf::from) {
+        let path = dir.join(id.file(BACKUP_ROOT_FILE));
+        if source.exists(&path).map_err(|error| Error::io("look for", source.root().join(&path), error))? {
+            let image = read_root_file(source, &path)?;
+            groups.extend(image.superblock.slots.map(|slots| GroupBackup { dir, slots, image }));
+        }
     }
     let layout = |group: &GroupBackup| (group.image.shards.len(), group.image.superblock.vnodes);
     let root = groups.last().filter(|root| root.slots.is_empty());
@@ -109,111 +283,6 @@ fn read_groups(source: &Arc<dyn Fs>) -> Result<Vec<GroupBackup>> {
     {
         return Ok(groups);
     }
-    let found: Vec<String> = groups.iter().map(|group| group.dir.display().to_string()).collect();
-    Err(Error::invalid(format!(
-        "{} is not a complete backup of a cluster: it has only the groups {}. Copy the directories from all nodes into it",
-        source.root().display(),
-        found.join(", ")
-    )))
-}
-
-pub(super) async fn restore(
-    executor: &Rc<dyn Executor>,
-    source: &Arc<dyn Fs>,
-    host: &Arc<dyn Host>,
-) -> Result<RestoreReport> {
-    let (groups, fs) = (read_groups(source)?, host.fs());
-    let root = &groups[groups.len() - 1].image;
-    let at = groups.iter().map(|group| group.image.at).fold(root.at, Ord::max);
-    let issued = groups.iter().map(|group| group.image.superblock.reserved_commits).fold(at, Ord::max);
-    let superblock =
-        Superblock { slots: None, set_backs: Default::default(), ..restored_superblock(root, issued, &**host) };
-    let (_lock, env) = (begin_restore(&fs)?, restored_env(&**host, &superblock));
-    let with_keyring =
-        if source.cipher().is_some() { &host.fs_at(&source.root().join(ROOT_GROUP_DIR))? } else { source };
-    copy_keyring(with_keyring, &fs)?;
-    let (copier, mut manifests) = (TableCopier::urgent(Rc::clone(executor), &host.clock()), Vec::new());
-    let mut next_file = 1;
-    for shard in (0..superblock.shards).map(ShardId) {
-        create_shard(&env, shard)?;
-        let Superblock { db_id, ring_version, .. } = superblock;
-        let mut manifest = Manifest {
-            db_id,
-            shard,
-            ring_version,
-            next_file,
-            replay_from: Lsn::ZERO,
-            max_ts: at,
-            runs: Vec::new(),
-            writers: Vec::new(),
-        };
-        for group in &groups {
-            copy_own_keys(&copier, source, group, &env, &mut manifest).await?;
-        }
-        next_file = manifest.next_file;
-        manifests.push(manifest);
-    }
-    finish_restore(&fs, &manifests, &superblock)?;
-    let tables = manifests.iter().flat_map(|manifest| manifest.runs.iter().flatten());
-    let (tables, bytes) = tables.fold((0, 0), |(count, bytes), table| (count + 1, bytes + table.bytes));
-    Ok(RestoreReport {
-        at,
-        wall_ms: root.wall_ms,
-        shards: superblock.shards,
-        tables,
-        bytes,
-        ..RestoreReport::default()
-    })
-}
-
-/// Adds a run with the group's live keys of one shard. Keys without a slot come from the root group.
-async fn copy_own_keys(
-    copier: &TableCopier,
-    source: &Arc<dyn Fs>,
-    group: &GroupBackup,
-    env: &ShardEnv,
-    manifest: &mut Manifest,
-) -> Result<()> {
-    let (shard, ring) = (manifest.shard, Ring::new(env.shards, env.vnodes));
-    let part = &group.image.shards[shard.index()];
-    let mut tables =
-        part.tables().map(|table| open_backup_table(source, &table, &group.dir.join(backup_table_path(&table))));
-    let mut sources = Vec::new();
-    for run in &part.manifest.runs {
-        sources.push(Source::Run(Run::new(tables.by_ref().take(run.len()).collect::<Result<_>>()?)));
-    }
-    let is_own = |keyspace: Keyspace, key: &[u8]| {
-        is_stored_on(&ring, shard, keyspace, key)
-            && slot_key(keyspace, key).map_or(group.slots.is_empty(), |key| group.slots.contains(slot_of(key)))
-    };
-    // Each group's set-backs of the clock refer to its own commit numbers, so they are applied here.
-    let now = Now { unix_ms: group.image.wall_ms, set_backs: group.image.superblock.set_backs };
-    let dir = ShardPaths::of(shard).tables;
-    let target = RunTarget {
-        executor: Rc::clone(&copier.executor),
-        fs: &*env.fs,
-        dir: &dir,
-        db_id: env.db_id,
-        shard,
-        ring_version: env.ring_version,
-        next_file: &mut || {
-            manifest.next_file += 1;
-            manifest.next_file - 1
-        },
-        table_bytes: TABLE_BYTES,
-        compression: Compression::default(),
-        progress: None,
-        extent: WriteExtent::Full,
-    };
-    let written =
-        write_run(&sources, target, &Retention { snapshots: &[], bottommost: true, now, filter: Some(&is_own) })
-            .await?;
-    if !written.gaps.is_empty() {
-        return Err(Error::corrupt(source.root().join(&group.dir), 0, "some keys of this group are in damaged blocks"));
-    }
-    for table in &written.tables {
-        copier.check(&open_table(&*env.fs, &dir, env.db_id, shard, table)?).await?;
-    }
-    manifest.runs.extend(Some(written.tables).filter(|run| !run.is_empty()));
-    Ok(())
+    let found = Vec::from_iter(groups.iter().map(|group| group.dir.display().to_string()));
+    Err(incomplete(&format!("it has only the groups [{}]", found.join(", "))))
 }

@@ -14,6 +14,7 @@ mod copier;
 mod create;
 mod emptiness;
 mod groups;
+mod merge;
 mod restore;
 mod snapshot_source;
 mod snapshot_target;
@@ -24,7 +25,9 @@ mod workers;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use groups::{GroupCapture, ROOT_GROUP_DIR};
+pub use groups::{BackupTarget, ClusterBackup, ClusterBackupOptions, GroupCapture, ROOT_GROUP_DIR};
+pub(crate) use groups::{is_cluster_backup, is_group_dir, read_groups};
+pub(crate) use merge::merge_groups;
 pub use restore::{RestoreOptions, RestoreReport, restore, restore_on, restore_with_key};
 pub(crate) use restore::{
     begin_restore, check_openable, open_backup_table, remove_restore_marker as forget_mark, restored_env,
@@ -34,7 +37,7 @@ pub(crate) use snapshot_source::SnapshotSource;
 pub(crate) use snapshot_target::{SnapshotTarget, SuspendedTarget};
 pub use stats::{ArchiveGap, ArchiveStats, BackupStats};
 pub use store::check_destination;
-pub(crate) use store::{backup_table_path, is_backup, list, lock, read_backup_root};
+pub(crate) use store::{BACKUP_ROOT_FILE, backup_table_path, is_backup, list, lock, read_backup_root};
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace};

@@ -26,7 +26,7 @@ use super::archive_replay::ArchiveReplay;
 use super::copier::{TableCopier, TransferMethod};
 use super::create::lost_ranges;
 use super::store::{BACKUP_ROOT_FILE, backup_table_path, list, lock, read_backup_root};
-use crate::encryption::{EncryptionKey, copy_keyring};
+use crate::encryption::{EncryptionKey, copy_keyring, unlock_dir};
 use crate::open::remove_orphan_shards;
 use crate::root::above_all_issued;
 use crate::shard::recover::{ShardEnv, create_shard, sync_dir};
@@ -83,7 +83,7 @@ pub fn restore_with_key(
     key: Option<&EncryptionKey>,
 ) -> Result<RestoreReport> {
     let open = |path| -> Result<Arc<dyn Fs>> { Ok(Machine::new(path, false)?.fs()) };
-    let (backup, logs) = (super::groups::unlock_backup(backup, key)?, logs.map(open).transpose()?);
+    let (backup, logs) = (unlock_dir(backup, key)?.fs(), logs.map(open).transpose()?);
     let host: Arc<dyn Host> = Arc::new(Machine::new(dir, true)?);
     let executor: Rc<dyn Executor> = InlineExecutor::executor();
     futures_lite::future::block_on(restore_on(&executor, &backup, logs.as_ref(), &host, options))
@@ -102,11 +102,11 @@ pub async fn restore_on(
     let host = &cipher.map_or_else(|| Arc::clone(host), |cipher| cipher.attach_to_host(host));
     let logs = logs.map(|logs| cipher.map_or_else(|| Arc::clone(logs), |cipher| cipher.attach_to_fs(logs)));
     let (source, fs) = (backup, host.fs());
-    if super::groups::is_cluster_backup(source)? {
+    if super::groups::is_cluster_backup(&list(source, "")?) {
         if logs.is_some() || options.until_ms.is_some() {
             return Err(Error::invalid("the backup of a cluster with several groups has no log archive"));
         }
-        return super::groups::restore(executor, source, host).await;
+        return super::merge::restore(executor, source, host).await;
     }
     let backup = read_backup_root(source)?;
     if backup.superblock.slots.is_some() {

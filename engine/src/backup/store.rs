@@ -20,23 +20,35 @@ use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host, LockError, OpenMode};
 
 use super::emptiness::has_only_catalog;
+use super::groups::{BackupId, is_cluster_entry, is_complete_marker};
 use crate::encryption::{has_keyring, read_keyring};
 use crate::shard::recover::sync_dir;
 
 /// The root file of a backup. A directory with this file is not a database.
 pub const BACKUP_ROOT_FILE: &str = "image";
-const TABLES: &str = "tables";
-const UNFINISHED: &str = "unfinished";
+pub const TABLES: &str = "tables";
+pub const UNFINISHED: &str = "unfinished";
 
 pub struct BackupStore {
     pub fs: Arc<dyn Fs>,
+    /// The root file of one of several groups. Earlier ones stay, with their tables.
+    group_image: Option<PathBuf>,
     _lock: Box<dyn Any + Send + Sync>,
 }
 
 impl BackupStore {
     /// Locks a directory for a backup. It must be empty, or hold a complete or unfinished backup.
     pub fn open(fs: Arc<dyn Fs>) -> Result<BackupStore> {
-        let names = list_destination(&fs)?;
+        BackupStore::open_beside(fs, |_| false)
+    }
+
+    pub fn of_group(fs: Arc<dyn Fs>, image: PathBuf) -> Result<BackupStore> {
+        let store = BackupStore::open_beside(fs, |name| BackupId::of_file(BACKUP_ROOT_FILE, name).is_some())?;
+        Ok(BackupStore { group_image: Some(image), ..store })
+    }
+
+    fn open_beside(fs: Arc<dyn Fs>, is_allowed: fn(&str) -> bool) -> Result<BackupStore> {
+        let names = list_destination(&fs, is_allowed)?;
         let lock = lock(&fs)?;
         for dir in [TABLES, UNFINISHED] {
             if !names.iter().any(|name| name == dir) {
@@ -44,30 +56,9 @@ impl BackupStore {
             }
         }
         sync_dir(&fs, Path::new(""))?;
-        let store = BackupStore { fs, _lock: lock };
+        let store = BackupStore { fs, group_image: None, _lock: lock };
         store.clear_unfinished()?;
         Ok(store)
-    }
-
-    /// Refuses to replace a backup that has another data key than the database. Its keyring and its
-    /// root file could not be replaced in one step.
-    pub fn check_data_key(&self) -> Result<()> {
-        let has_same_key = match self.fs.cipher() {
-            _ if !is_backup(&self.fs)? => true,
-            None => !has_keyring(&self.fs)?,
-            Some(cipher) => match read_keyring(&self.fs) {
-                Ok(Some(keyring)) => keyring.data_key_id() == cipher.key_id(),
-                Ok(None) | Err(Error::Corrupt { .. }) => read_backup_root(&self.fs).is_ok(),
-                Err(error) => return Err(error),
-            },
-        };
-        if has_same_key {
-            return Ok(());
-        }
-        Err(Error::invalid(format!(
-            "{} holds a backup whose encryption differs from this database's: choose an empty directory",
-            self.fs.root().display()
-        )))
     }
 
     /// Removes all unfinished files.
@@ -103,14 +94,6 @@ impl BackupStore {
         }
     }
 
-    /// Whether there is a backup with at least one table of data.
-    pub fn has_data(&self) -> Result<bool> {
-        let is_empty = |backup: BackupRoot| backup.tables().all(|table| has_only_catalog(table.meta));
-        Ok(is_backup(&self.fs)?
-            && !list(&self.fs, TABLES)?.is_empty()
-            && !read_backup_root(&self.fs).is_ok_and(is_empty))
-    }
-
     /// Moves a complete and durable table to its final name. It replaces a damaged file of that
     /// name.
     pub fn install_table(&self, unfinished: &Path, name: &str) -> Result<()> {
@@ -135,13 +118,17 @@ impl BackupStore {
         }
         file.write_blocking(0, &bytes).map_err(|error| Error::io("write", &full_path, error))?;
         file.sync_data_blocking().map_err(|error| Error::io("sync", &full_path, error))?;
-        self.fs.rename(&path, Path::new(BACKUP_ROOT_FILE)).map_err(|error| Error::io("rename", &full_path, error))?;
+        let name = self.group_image.as_deref().unwrap_or(Path::new(BACKUP_ROOT_FILE));
+        self.fs.rename(&path, name).map_err(|error| Error::io("rename", &full_path, error))?;
         sync_dir(&self.fs, Path::new(UNFINISHED))?;
         sync_dir(&self.fs, Path::new(""))
     }
 
     /// Removes the tables that the current backup does not list.
     pub fn remove_unlisted_tables(&self, backup: &BackupRoot) -> Result<()> {
+        if self.group_image.is_some() {
+            return Ok(());
+        }
         let listed: HashSet<String> = backup.tables().map(|table| table.file_name()).collect();
         for name in list(&self.fs, TABLES)? {
             if !listed.contains(&name) {
@@ -152,11 +139,40 @@ impl BackupStore {
     }
 }
 
+/// Refuses to replace a backup that has another data key than the database. Its keyring and its
+/// root file could not be replaced in one step.
+pub fn check_data_key(fs: &Arc<dyn Fs>) -> Result<()> {
+    let has_backup = list(fs, "")?.iter().any(|name| name == BACKUP_ROOT_FILE || is_complete_marker(name));
+    let has_same_key = match fs.cipher() {
+        _ if !has_backup => true,
+        None => !has_keyring(fs)?,
+        Some(cipher) => match read_keyring(fs) {
+            Ok(Some(keyring)) => keyring.data_key_id() == cipher.key_id(),
+            Ok(None) | Err(Error::Corrupt { .. }) => read_backup_root(fs).is_ok(),
+            Err(error) => return Err(error),
+        },
+    };
+    if has_same_key {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "{} holds a backup whose encryption differs from this database's: choose an empty directory",
+        fs.root().display()
+    )))
+}
+
+/// Whether there is a backup with at least one table of data.
+pub fn has_data(fs: &Arc<dyn Fs>) -> Result<bool> {
+    let is_empty = |backup: BackupRoot| backup.tables().all(|table| has_only_catalog(table.meta));
+    Ok(is_backup(fs)? && !list(fs, TABLES)?.is_empty() && !read_backup_root(fs).is_ok_and(is_empty))
+}
+
 /// Lists a backup destination. Fails if it holds anything but a backup.
-fn list_destination(fs: &Arc<dyn Fs>) -> Result<Vec<String>> {
+pub fn list_destination(fs: &Arc<dyn Fs>, is_allowed: fn(&str) -> bool) -> Result<Vec<String>> {
     let names = list(fs, "")?;
     if let Some(foreign) = names
         .iter()
+        .filter(|name| !is_allowed(name))
         .find(|name| ![LOCK_FILE, KEYRING_FILE, BACKUP_ROOT_FILE, TABLES, UNFINISHED].contains(&name.as_str()))
     {
         let root = fs.root();
@@ -170,7 +186,7 @@ fn list_destination(fs: &Arc<dyn Fs>) -> Result<Vec<String>> {
 /// Fails if the existing directory `dest` holds files that make a backup refuse it. Changes
 /// nothing.
 pub fn check_destination(dest: &Path) -> Result<()> {
-    list_destination(&Machine::new(dest, false)?.fs()).map(drop)
+    list_destination(&Machine::new(dest, false)?.fs(), is_cluster_entry).map(drop)
 }
 
 /// Whether the directory holds a backup rather than a database.
@@ -190,11 +206,10 @@ fn table_path(name: &str) -> PathBuf {
 
 /// Reads the root file of the backup in a directory.
 pub fn read_backup_root(fs: &Arc<dyn Fs>) -> Result<BackupRoot> {
-    read_backup_root_in(fs, Path::new(""))
+    read_root_file(fs, Path::new(BACKUP_ROOT_FILE))
 }
 
-pub fn read_backup_root_in(fs: &Arc<dyn Fs>, dir: &Path) -> Result<BackupRoot> {
-    let path = &dir.join(BACKUP_ROOT_FILE);
+pub fn read_root_file(fs: &Arc<dyn Fs>, path: &Path) -> Result<BackupRoot> {
     let full_path = fs.root().join(path);
     if !fs.exists(path).map_err(|error| Error::io("look for", &full_path, error))? {
         return Err(Error::invalid(format!("{} holds no complete backup", fs.root().display())));

@@ -6,9 +6,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::Lsn;
+use corering_base::ids::{Keyspace, Lsn};
 use corering_base::layout::{is_unfinished_segment, parse_segment_name};
 use corering_format::batch::{BATCH_HEADER_LEN, DecodedHeader, Frames, decode_header};
+use corering_format::block::Op;
 use corering_format::record::RecordRef;
 use corering_format::segment;
 use corering_format::segment::{DecodedSegmentHeader, SEGMENT_HEADER_LEN};
@@ -22,7 +23,7 @@ use corering_wal::{LogIdentity, ReplayBounds, SegmentDir};
 
 use super::reader::ReadOnly;
 use super::shard::ShardContext;
-use super::{Findings, ShardCheck};
+use super::{Findings, IMPORT_MARKER, ShardCheck};
 
 /// Invalid records reported individually per log. Further ones are only counted.
 const REPORTED_MAX: usize = 16;
@@ -223,6 +224,9 @@ impl RecordChecker<'_> {
         let (mut invalid, mut is_load) = (None, false);
         let scan = record.for_each(|op| {
             is_load |= op.keyspace == LOAD_COMMITS;
+            if (op.keyspace, op.key) == (Keyspace::OF_DAEMON[0], IMPORT_MARKER) {
+                self.ctx.import_marker.set((record.commit_ts, matches!(op.change, Op::Put { .. })));
+            }
             if invalid.is_none() {
                 invalid = self.ctx.misplaced(op.keyspace, op.key);
             }

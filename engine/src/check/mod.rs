@@ -8,6 +8,7 @@
 //! Leaves to the operator: what to restore.
 
 mod backup;
+mod groups;
 mod log;
 mod reader;
 mod report;
@@ -26,7 +27,8 @@ pub use stat::{OfflineShard, OfflineStat, stat, stat_on, stat_with_key};
 use corering_base::error::{Error, Result};
 use corering_base::ids::ShardId;
 use corering_base::layout::{
-    ENTRIES_DIR, KEYRING_FILE, LOCK_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry, is_file_system_name, parse_shard_dir,
+    ENTRIES_DIR, GROUPS_DIR, KEYRING_FILE, LOCK_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry, is_file_system_name,
+    parse_shard_dir,
 };
 use corering_base::ring::Ring;
 use corering_format::mirror_file::MirrorFile;
@@ -36,9 +38,13 @@ use corering_runtime::{Fs, Host, LockError, OpenMode};
 use corering_txn::outcome;
 use corering_wal::journal_file::JournalContents;
 
-use crate::backup::is_backup;
+use crate::backup::{BACKUP_ROOT_FILE, is_cluster_backup};
 use crate::copy_detector;
-use crate::encryption::{EncryptionKey, check_unlocked, unlock};
+use crate::encryption::{EncryptionKey, check_keyring, check_unlocked, unlock};
+
+/// The daemon keeps this key in its first keyspace while it imports data.
+#[doc(hidden)]
+pub const IMPORT_MARKER: &[u8] = b"transfer incomplete";
 
 /// Verifies the closed database or the backup in `dir`. `progress` receives each file and the bytes
 /// read so far. Fails if the directory holds no database or is open ([`Error::Locked`]). Corruption
@@ -53,6 +59,7 @@ pub fn check_with_key(
     key: Option<&EncryptionKey>,
     progress: &mut dyn FnMut(CheckProgress),
 ) -> Result<CheckReport> {
+    check_keyring(dir, key)?;
     futures_lite::future::block_on(check_with_key_on(Arc::new(Machine::new(dir, false)?), key, progress))
 }
 
@@ -81,34 +88,50 @@ pub async fn check_on(host: Arc<dyn Host>, progress: &mut dyn FnMut(CheckProgres
     if fs.cipher().is_some() {
         root::check_mirrored(&fs, Path::new(KEYRING_FILE), &mut out);
     }
-    if is_backup(&fs)? {
+    let names = crate::backup::list(&fs, "")?;
+    let has = |wanted| names.iter().any(|name| name == wanted);
+    if is_cluster_backup(&names) {
+        let _lock = lock_to_read(&fs)?;
+        groups::check_backup(&fs, &mut out);
+        return Ok(out.report);
+    }
+    if has(BACKUP_ROOT_FILE) && !has(SUPERBLOCK_FILE) {
         let _lock = lock_to_read(&fs)?;
         backup::check(&fs, &mut out);
         return Ok(out.report);
     }
     let _lock = lock(&fs)?;
-    let Some(superblock) = root::check(&fs, &mut out) else { return Ok(out.report) };
-    check_names(&fs, &superblock, &mut out);
+    check_database(&fs, &mut out).await;
+    if has(GROUPS_DIR) {
+        groups::check_replicas(&*host, &mut out).await?;
+    }
+    Ok(out.report)
+}
+
+async fn check_database(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) {
+    let Some(superblock) = root::check(fs, out) else { return };
+    check_names(fs, &superblock, out);
     if superblock.is_replica {
         out.note(fs.root().join(ENTRIES_DIR), "the Raft log is not verified here; the node verifies it when it starts");
     }
     let Superblock { journal_salt, epoch, .. } = superblock;
-    let journal = JournalContents::read(&fs, journal_salt, epoch, OpenMode::Read).unwrap_or_else(|error| {
+    let journal = JournalContents::read(fs, journal_salt, epoch, OpenMode::Read).unwrap_or_else(|error| {
         out.report_error(error);
         JournalContents::default()
     });
-    check_live_copy(&fs, &superblock, &mut out);
+    check_live_copy(fs, &superblock, out);
     let ring = Ring::new(superblock.shards, superblock.vnodes);
+    let mut shards = Vec::new();
     for shard in (0..superblock.shards).map(ShardId) {
-        let found = shard::check(&fs, &superblock, &journal, &ring, shard, &mut out).await;
-        out.report.shards.push(found);
+        let found = shard::check(fs, &superblock, &journal, &ring, shard, out).await;
+        shards.push(found);
     }
-    let shard_commits: Vec<_> = out.report.shards.iter().map(|shard| (shard.max_commit, &shard.owed)).collect();
-    let unsettled: Option<Vec<_>> = out.report.shards.iter().map(|shard| shard.unsettled.clone()).collect();
+    let shard_commits: Vec<_> = shards.iter().map(|shard| (shard.max_commit, &shard.owed)).collect();
+    let unsettled: Option<Vec<_>> = shards.iter().map(|shard| shard.unsettled.clone()).collect();
     if let Err(contradiction) = outcome::check_and_resolve(&shard_commits, unsettled.as_deref()) {
         out.damage(fs.root().join(ShardPaths::of(contradiction.shard()).wal), 0, contradiction.to_string());
     }
-    Ok(out.report)
+    out.report.shards.extend(shards);
 }
 
 /// Locks engines out while the database is read.

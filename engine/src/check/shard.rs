@@ -1,9 +1,10 @@
 //! Checks one shard: its manifest, directory entries, tables and log.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::sync::Arc;
 
-use corering_base::ids::{Keyspace, ShardId};
+use corering_base::ids::{CommitTs, Keyspace, ShardId};
 use corering_base::layout::ShardPaths;
 use corering_base::ring::Ring;
 use corering_format::manifest::Manifest;
@@ -23,6 +24,8 @@ pub struct ShardContext<'a> {
     pub shard: ShardId,
     pub paths: ShardPaths,
     pub manifest: Manifest,
+    /// The newest version of [`IMPORT_MARKER`](super::IMPORT_MARKER) so far, and whether that is a put.
+    pub import_marker: Cell<(CommitTs, bool)>,
 }
 
 impl ShardContext<'_> {
@@ -47,9 +50,16 @@ pub async fn check(
     let paths = ShardPaths::of(shard);
     check_names(fs, &paths, out);
     if let Some(manifest) = read_manifest(fs, superblock, shard, &paths, out) {
-        let ctx = ShardContext { fs, superblock, journal, ring, shard, paths, manifest };
+        let ctx =
+            ShardContext { fs, superblock, journal, ring, shard, paths, manifest, import_marker: Cell::default() };
         tables::check(&ctx, &mut found, out);
         log::check(&ctx, &mut found, out).await;
+        if ctx.import_marker.get().1 {
+            out.note(
+                fs.root(),
+                "an import or a full synchronization was interrupted, so keys are missing; run it again",
+            );
+        }
     }
     found.bytes_read = out.bytes_read - before;
     found

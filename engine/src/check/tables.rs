@@ -4,15 +4,16 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::Keyspace;
+use corering_base::ids::{CommitTs, Keyspace};
 use corering_base::layout::parse_table_name;
 use corering_format::manifest::TableMeta;
+use corering_lsm::Lookup;
 use corering_lsm::file::Table;
 use corering_lsm::source::{Cursor, Source};
-use corering_lsm::table_set::{Run, open_table};
+use corering_lsm::table_set::{Run, TableSet, open_table};
 
 use super::shard::ShardContext;
-use super::{Findings, ShardCheck, list};
+use super::{Findings, IMPORT_MARKER, ShardCheck, list};
 
 pub fn check(ctx: &ShardContext<'_>, found: &mut ShardCheck, out: &mut Findings<'_>) {
     check_names(ctx, out);
@@ -52,10 +53,24 @@ fn check_names(ctx: &ShardContext<'_>, out: &mut Findings<'_>) {
 fn check_table(ctx: &ShardContext<'_>, meta: &TableMeta, out: &mut Findings<'_>) -> Result<u64> {
     let table = open_table(&**ctx.fs, &ctx.paths.tables, ctx.manifest.writer_of(meta.id), ctx.shard, meta)?;
     table.verify(&mut |bytes| out.count_read(table.path(), bytes))?;
+    if (meta.lower.keyspace..=meta.upper.keyspace).contains(&Keyspace::OF_DAEMON[0]) {
+        find_import_marker(ctx, &table)?;
+    }
     if meta.ring_version == ctx.superblock.ring_version {
         check_owner(ctx, table)?;
     }
     Ok(meta.entries)
+}
+
+fn find_import_marker(ctx: &ShardContext<'_>, table: &Arc<Table>) -> Result<()> {
+    let (keyspace, set) = (Keyspace::OF_DAEMON[0], TableSet::new(vec![Run::new(vec![Arc::clone(table)])]));
+    let found = match set.get(keyspace, IMPORT_MARKER, CommitTs::MAX)? {
+        Lookup::Found(value) if ctx.misplaced(keyspace, IMPORT_MARKER).is_none() => (value.version, true),
+        Lookup::Deleted { version } => (version, false),
+        Lookup::Found(_) | Lookup::Missing => return Ok(()),
+    };
+    ctx.import_marker.update(|newest| newest.max(found));
+    Ok(())
 }
 
 /// Checks that every key of a table written for the current ring belongs to its shard.

@@ -123,7 +123,7 @@ pub(super) fn check_kind(fs: &Arc<dyn Fs>, superblock: &Superblock, as_replica: 
 /// The error for an attempt to use one of several groups as a whole database.
 pub(crate) fn partial_database_error(fs: &Arc<dyn Fs>) -> Error {
     Error::invalid(format!(
-        "{} holds only one group of a cluster that has several: restore a backup of the cluster instead",
+        "{} holds only one group of a cluster that has several: restore a backup of the cluster instead, or after the loss of a quorum use `corering cluster alone --group`",
         fs.root().display()
     ))
 }

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use corering_base::error::Error;
@@ -38,6 +39,7 @@ pub struct HealthMonitor {
     fs: Arc<dyn Fs>,
     clock: Arc<dyn Clock>,
     raft_options: RaftOptions,
+    replicas_on_disk: AtomicU64,
     own: Mutex<OwnHealth>,
     /// The last report from each node, and its arrival time.
     received: Mutex<BTreeMap<NodeId, (HealthReport, u64)>>,
@@ -63,7 +65,17 @@ impl HealthMonitor {
         raft_options: RaftOptions,
     ) -> Arc<HealthMonitor> {
         let (own, received, tick) = Default::default();
-        Arc::new(HealthMonitor { group, peers, fs: host.fs(), clock: host.clock(), raft_options, own, received, tick })
+        Arc::new(HealthMonitor {
+            group,
+            peers,
+            fs: host.fs(),
+            clock: host.clock(),
+            raft_options,
+            replicas_on_disk: 1.into(),
+            own,
+            received,
+            tick,
+        })
     }
 
     /// Sends reports from this executor until the monitor is dropped.
@@ -153,7 +165,18 @@ impl HealthMonitor {
     }
 
     pub(super) fn space(&self, unflushed: u64) -> SpaceBudget {
-        SpaceBudget::of(self.fs.space(), &self.raft_options, unflushed)
+        SpaceBudget::of(self.fs.space(), &self.raft_options, unflushed, self.replicas_on_disk.load(Ordering::Relaxed))
+    }
+
+    /// Limits this replica to its share of the free space.
+    pub fn share_disk(&self, replicas: usize) {
+        self.replicas_on_disk.store(replicas.max(1) as u64, Ordering::Relaxed);
+    }
+
+    /// The free bytes that remain on this disk after the reserves of `replicas` with such logs.
+    pub fn spare_bytes(&self, log: &RaftOptions, replicas: usize) -> u64 {
+        let replicas = replicas.max(1) as u64;
+        SpaceBudget::of(self.fs.space(), log, 0, replicas).spare() * replicas
     }
 
     pub(super) fn note_applied(&self, applied: LogIndex, unflushed: u64) {

@@ -47,14 +47,18 @@ pub struct SpaceBudget {
 }
 
 impl SpaceBudget {
-    /// `unflushed`: bytes of log that are not in tables yet.
-    pub fn of(disk: Option<DiskSpace>, log: &RaftOptions, unflushed: u64) -> SpaceBudget {
+    /// `unflushed`: bytes of log that are not in tables yet. `replicas` like this one share the disk.
+    pub fn of(disk: Option<DiskSpace>, log: &RaftOptions, unflushed: u64, replicas: u64) -> SpaceBudget {
         // One segment is preallocated, a restart starts another, and a third fills with deletes
         // before they are flushed.
-        let needed = 3 * log.segment_bytes + log.retained_memory_bytes + flushed_size_max(unflushed);
+        let needed = replicas * (3 * log.segment_bytes + log.retained_memory_bytes + flushed_size_max(unflushed));
         let spare = disk.map_or(u64::MAX, |disk| disk.free.saturating_sub(needed + compaction_reserve(disk.total)));
         let is_half_full = disk.is_some_and(|disk| disk.free < disk.total / 2);
-        SpaceBudget { needed, spare, segment_bytes: log.segment_bytes, is_half_full }
+        SpaceBudget { needed, spare: spare / replicas, segment_bytes: log.segment_bytes, is_half_full }
+    }
+
+    pub fn spare(self) -> u64 {
+        self.spare
     }
 
     /// See [`HealthReport::headroom`].

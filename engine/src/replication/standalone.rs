@@ -29,7 +29,7 @@ use crate::root::above_all_issued;
 /// A group with a single replica. It delivers the entries of the log, then becomes leader and
 /// commits its own proposals at once. It writes nothing: all data is flushed to tables before the
 /// log is removed.
-struct SoloGroup {
+pub(super) struct SoloGroup {
     this: Weak<SoloGroup>,
     id: ReplicaId,
     term: Term,
@@ -45,7 +45,7 @@ struct SoloState {
 }
 
 impl SoloGroup {
-    fn new(id: ReplicaId, log: &RaftLog) -> Arc<SoloGroup> {
+    pub(super) fn new(id: ReplicaId, log: &RaftLog) -> Arc<SoloGroup> {
         let bytes_at = |index| match &log.entry(LogIndex(index))?.payload {
             Payload::Data(bytes) => Some(Arc::clone(bytes)),
             Payload::Noop | Payload::Membership(_) => None,
@@ -160,19 +160,13 @@ pub async fn make_standalone(host: &Arc<dyn Host>, options: Options, executor: R
         update_superblock(&fs, |record| record.file_identity = 0)?;
         let mut replica = Replica::open(Arc::clone(host), options, group).await?;
         let term = replica.follow().await?;
-        let Promotion::Leader(engine, _) = replica.promote(term, executor).await? else {
-            return Err(Error::invalid("the standalone replica did not become leader"));
-        };
-        engine.checkpoint_async().await?;
-        engine.close_async().await?;
+        flush_as_leader(replica, term, executor).await?;
         fs.remove_file(member).map_err(|error| Error::io("remove", shown(member), error))?;
         fs.sync_dir(Path::new("")).map_err(|error| Error::io("sync directory", fs.root(), error))?;
     }
     update_superblock(&fs, |record| {
         if std::mem::take(&mut record.is_replica) {
-            record.reserved_commits = above_all_issued(record, CommitTs::ZERO, host.clock().wall_ms());
-            // A watcher of the group may have seen commits that this database lacks.
-            record.history_after = record.reserved_commits;
+            skip_commits(record, &**host);
         }
     })?;
     let entries = Path::new(ENTRIES_DIR);
@@ -185,7 +179,22 @@ pub async fn make_standalone(host: &Arc<dyn Host>, options: Options, executor: R
     Ok(())
 }
 
-fn update_superblock(fs: &Arc<dyn Fs>, change: impl FnOnce(&mut Superblock)) -> Result<()> {
+pub(super) async fn flush_as_leader(replica: Replica, term: Term, executor: Rc<dyn Executor>) -> Result<()> {
+    let Promotion::Leader(engine, _) = replica.promote(term, executor).await? else {
+        return Err(Error::invalid("the standalone replica did not become leader"));
+    };
+    engine.checkpoint_async().await?;
+    engine.close_async().await
+}
+
+/// Skips the commit numbers that the group may have issued without this replica.
+pub(super) fn skip_commits(record: &mut Superblock, host: &dyn Host) {
+    record.reserved_commits = above_all_issued(record, CommitTs::ZERO, host.clock().wall_ms());
+    // A watcher of the group may have seen commits that this database lacks.
+    record.history_after = record.reserved_commits;
+}
+
+pub(super) fn update_superblock(fs: &Arc<dyn Fs>, change: impl FnOnce(&mut Superblock)) -> Result<()> {
     let root = Path::new(SUPERBLOCK_FILE);
     let (mut mirror, record) = MirrorFile::load(fs, root)?;
     let record =

@@ -25,14 +25,17 @@ use corering_format::manifest::Manifest;
 use corering_format::mirror_file::MirrorFile;
 use corering_format::superblock::Superblock;
 use corering_lsm::gap::Gap;
-use corering_runtime::{Fs, Host, OpenMode};
+use corering_runtime::host::Machine;
+use corering_runtime::{Fs, Host, InlineExecutor, OpenMode};
 use corering_txn::outcome;
 use corering_wal::journal_file::JournalContents;
 
 pub use self::convert::{ConversionKeys, convert, convert_on};
 use self::log::SalvagedLog;
 use self::target::Target;
-use crate::backup::{is_backup, read_backup_root, restored_superblock};
+use crate::backup::{
+    TableCopier, is_backup, is_cluster_backup, list, merge_groups, read_backup_root, read_groups, restored_superblock,
+};
 use crate::check::{lock, lock_to_read};
 use crate::encryption::{EncryptionKey, unlock_dir};
 use crate::engine::Engine;
@@ -127,6 +130,9 @@ pub fn salvage_with_key(
     let source = unlock_dir(from, key)?;
     let fs = source.fs();
     let mut losses = Losses { list: Vec::new(), progress };
+    if is_cluster_backup(&list(&fs, "")?) {
+        return salvage_groups(&fs, to, key, losses);
+    }
     let (target, shards) = if is_backup(&fs)? {
         copy_backup(&*source, to, key, &mut losses)?
     } else {
@@ -134,6 +140,23 @@ pub fn salvage_with_key(
     };
     let keys = audit_target(to, key, &target.keyspaces(), &mut losses)?;
     Ok(SalvageReport { shards, keys, losses: losses.list })
+}
+
+/// For the backup of several groups, whose images and table indexes must be intact.
+fn salvage_groups(
+    fs: &Arc<dyn Fs>,
+    to: &Path,
+    key: Option<&EncryptionKey>,
+    mut losses: Losses<'_>,
+) -> Result<SalvageReport> {
+    let (_lock, groups) = (lock_to_read(fs)?, read_groups(fs)?);
+    let host: Arc<dyn Host> = Arc::new(Machine::new(to, true)?);
+    let host = fs.cipher().map(|cipher| cipher.attach_to_host(&host)).unwrap_or(host);
+    let copier = TableCopier::urgent(InlineExecutor::executor(), &host.clock());
+    let merged = futures_lite::future::block_on(merge_groups(&copier, fs, &groups, &host))?;
+    merged.gaps.iter().for_each(|gap| losses.add_gap(fs.root(), 0, "a block is damaged", gap));
+    let keys = audit_target(to, key, &Vec::from_iter(merged.keyspaces.take()), &mut losses)?;
+    Ok(SalvageReport { shards: merged.report.shards, keys, losses: losses.list })
 }
 
 /// Returns the new database and its number of shards.

@@ -291,11 +291,14 @@ impl RaftNode {
         raft.config().all_members().chain(leaving).cloned().collect()
     }
 
-    /// Leader only: the new voters of a change whose last membership is not committed. The group
+    /// Leader only: the new voters of a change that is not complete. The group
     /// cannot rely on them yet, because it still needs a quorum of the old voters.
     pub fn incoming_voters(&self) -> Vec<ReplicaId> {
         let raft = &self.shared.state.lock().raft;
-        let (_, committed) = raft.config_at(raft.commit_index());
+        let (at, committed) = raft.config_at(raft.commit_index());
+        // Followers keep the joint membership until they learn that the next one is committed.
+        let (_, before) = raft.config_at(LogIndex(at.0.saturating_sub(1)));
+        let committed = if before.outgoing.is_some() && raft.is_finishing_change() { before } else { committed };
         let old = committed.outgoing.as_ref().unwrap_or(&committed.members);
         let is_new =
             |id: &ReplicaId| raft.leader_term().is_some() && !old.iter().any(|old| old.id == *id && old.is_voter);

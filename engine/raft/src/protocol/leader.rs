@@ -176,6 +176,13 @@ impl Consensus {
             || self.core.is_finishing_change()
     }
 
+    /// Whether the latest membership is committed, but the followers may not know that yet.
+    pub fn is_finishing_change(&self) -> bool {
+        let (at, _) = self.config_at(self.log().last_index());
+        let is_own = self.leader_state.as_ref().is_some_and(|leader_state| leader_state.first_index < *at);
+        is_own && *at <= self.commit_index() && self.core.is_finishing_change()
+    }
+
     /// Starts a membership change.
     pub fn change_members(&mut self, now: u64, term: Term, mut members: Members) -> Result<LogId, RaftError> {
         self.require_leader(term)?;

@@ -1,0 +1,163 @@
+//! Restores the backup of several groups as one standalone database.
+//!
+//! Guards: commit numbers start above those of all groups. A key that was in a damaged block stays
+//! unreadable.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use corering_base::error::Result;
+use corering_base::ids::{Keyspace, Lsn, ShardId};
+use corering_base::layout::ShardPaths;
+use corering_base::now::Now;
+use corering_base::options::Compression;
+use corering_base::ring::Ring;
+use corering_base::slots::slot_of;
+use corering_format::manifest::Manifest;
+use corering_format::placement::{is_stored_on, slot_key};
+use corering_format::superblock::Superblock;
+use corering_lsm::compaction::{Retention, RunTarget, TABLE_BYTES, WriteExtent, write_run};
+use corering_lsm::file::TableIdentity;
+use corering_lsm::gap::{Gap, gap_runs, write_gaps};
+use corering_lsm::source::Source;
+use corering_lsm::table_set::{Run, open_table};
+use corering_runtime::{Executor, Fs, Host};
+
+use super::groups::{GroupBackup, read_groups};
+use super::restore::{begin_restore, finish_restore, restored_env};
+use super::{RestoreReport, TableCopier, backup_table_path, open_backup_table, restored_superblock};
+use crate::encryption::copy_keyring;
+use crate::shard::recover::{ShardEnv, create_shard};
+
+pub(super) async fn restore(
+    executor: &Rc<dyn Executor>,
+    source: &Arc<dyn Fs>,
+    host: &Arc<dyn Host>,
+) -> Result<RestoreReport> {
+    let (groups, copier) = (read_groups(source)?, TableCopier::urgent(Rc::clone(executor), &host.clock()));
+    for GroupBackup { dir, image, .. } in &groups {
+        for table in image.tables() {
+            copier.check_unless_gap(&open_backup_table(source, &table, &dir.join(backup_table_path(&table)))?).await?;
+        }
+    }
+    Ok(merge_groups(&copier, source, &groups, host).await?.report)
+}
+
+#[derive(Default)]
+pub(crate) struct Merged {
+    pub report: RestoreReport,
+    /// The keys of damaged blocks.
+    pub gaps: Vec<Gap>,
+    pub keyspaces: RefCell<BTreeSet<Keyspace>>,
+}
+
+pub(crate) async fn merge_groups(
+    copier: &TableCopier,
+    source: &Arc<dyn Fs>,
+    groups: &[GroupBackup],
+    host: &Arc<dyn Host>,
+) -> Result<Merged> {
+    let (fs, mut merged) = (host.fs(), Merged::default());
+    let root = &groups[groups.len() - 1].image;
+    let at = groups.iter().map(|group| group.image.at).fold(root.at, Ord::max);
+    let issued = groups.iter().map(|group| group.image.superblock.reserved_commits).fold(at, Ord::max);
+    let superblock =
+        Superblock { slots: None, set_backs: Default::default(), ..restored_superblock(root, issued, &**host) };
+    let (_lock, env) = (begin_restore(&fs)?, restored_env(&**host, &superblock));
+    copy_keyring(source, &fs)?;
+    let (mut manifests, mut next_file) = (Vec::new(), 1);
+    for shard in (0..superblock.shards).map(ShardId) {
+        create_shard(&env, shard)?;
+        let Superblock { db_id, ring_version, .. } = superblock;
+        let mut manifest = Manifest {
+            db_id,
+            shard,
+            ring_version,
+            next_file,
+            replay_from: Lsn::ZERO,
+            max_ts: at,
+            runs: Vec::new(),
+            writers: Vec::new(),
+        };
+        let earlier_gaps = merged.gaps.len();
+        for group in groups {
+            copy_own_keys(copier, source, group, &env, &mut manifest, &mut merged).await?;
+        }
+        add_gaps(copier, &merged.gaps[earlier_gaps..], &env, &mut manifest).await?;
+        next_file = manifest.next_file;
+        manifests.push(manifest);
+    }
+    finish_restore(&fs, &manifests, &superblock)?;
+    let tables = manifests.iter().flat_map(|manifest| manifest.runs.iter().flatten());
+    let (tables, bytes) = tables.fold((0, 0), |(count, bytes), table| (count + 1, bytes + table.bytes));
+    let (wall_ms, shards, lost_ranges) = (root.wall_ms, superblock.shards, merged.gaps.len() as u64);
+    merged.report = RestoreReport { at, wall_ms, shards, tables, bytes, lost_ranges, ..RestoreReport::default() };
+    Ok(merged)
+}
+
+/// Gap tables lie below all groups' runs, where they hide no key of another group.
+async fn add_gaps(copier: &TableCopier, gaps: &[Gap], env: &ShardEnv, manifest: &mut Manifest) -> Result<()> {
+    let (shard, db_id, dir) = (manifest.shard, env.db_id, ShardPaths::of(manifest.shard).tables);
+    let mut next_identity = || {
+        manifest.next_file += 1;
+        TableIdentity { db_id, shard, id: manifest.next_file - 1 }
+    };
+    let metas = write_gaps(&copier.executor, &*env.fs, &dir, &mut next_identity, env.ring_version, gaps).await?;
+    let tables = metas.iter().map(|meta| open_table(&*env.fs, &dir, db_id, shard, meta)).collect::<Result<_>>()?;
+    manifest.runs.extend(gap_runs(tables).iter().map(Run::metas));
+    Ok(())
+}
+
+/// Adds a run with the group's live keys of one shard. Keys without a slot come from the root group.
+async fn copy_own_keys(
+    copier: &TableCopier,
+    source: &Arc<dyn Fs>,
+    group: &GroupBackup,
+    env: &ShardEnv,
+    manifest: &mut Manifest,
+    merged: &mut Merged,
+) -> Result<()> {
+    let (shard, ring) = (manifest.shard, Ring::new(env.shards, env.vnodes));
+    let part = &group.image.shards[shard.index()];
+    let mut tables =
+        part.tables().map(|table| open_backup_table(source, &table, &group.dir.join(backup_table_path(&table))));
+    let mut sources = Vec::new();
+    for run in &part.manifest.runs {
+        sources.push(Source::Run(Run::new(tables.by_ref().take(run.len()).collect::<Result<_>>()?)));
+    }
+    let is_own = |keyspace: Keyspace, key: &[u8]| {
+        merged.keyspaces.borrow_mut().insert(keyspace);
+        is_stored_on(&ring, shard, keyspace, key)
+            && slot_key(keyspace, key).map_or(group.slots.is_empty(), |key| group.slots.contains(slot_of(key)))
+    };
+    // Each group's set-backs of the clock refer to its own commit numbers, so they are applied here.
+    let now = Now { unix_ms: group.image.wall_ms, set_backs: group.image.superblock.set_backs };
+    let dir = ShardPaths::of(shard).tables;
+    let target = RunTarget {
+        executor: Rc::clone(&copier.executor),
+        fs: &*env.fs,
+        dir: &dir,
+        db_id: env.db_id,
+        shard,
+        ring_version: env.ring_version,
+        next_file: &mut || {
+            manifest.next_file += 1;
+            manifest.next_file - 1
+        },
+        table_bytes: TABLE_BYTES,
+        compression: Compression::default(),
+        progress: None,
+        extent: WriteExtent::Full,
+    };
+    let written =
+        write_run(&sources, target, &Retention { snapshots: &[], bottommost: true, now, filter: Some(&is_own) })
+            .await?;
+    merged.gaps.extend(written.gaps);
+    for table in &written.tables {
+        copier.check(&open_table(&*env.fs, &dir, env.db_id, shard, table)?).await?;
+    }
+    manifest.runs.extend(Some(written.tables).filter(|run| !run.is_empty()));
+    Ok(())
+}

@@ -1,0 +1,107 @@
+//! Makes a replica the only voter of a group that has lost its quorum for good.
+//!
+//! Guards: its tables have every entry of its log, committed or not. Its term, log index and commit
+//! numbers continue far ahead, so the other members follow it and are rebuilt from a snapshot.
+//! Crash leaves: the old Raft state, the new one, or the old `member` with an unusable log, with
+//! which the replica does not vote. The same call completes the work.
+
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use corering_base::error::{Error, Result};
+use corering_base::layout::{ENTRIES_DIR, MEMBER_FILE};
+use corering_base::options::Options;
+use corering_base::slots::SlotRange;
+use corering_raft::format::member::MemberRecord;
+use corering_raft::store::{RaftStore, RecoveredStore};
+use corering_raft::{Bootstrap, LogId, LogIndex, Member, Term};
+use corering_runtime::{Executor, Fs, Host};
+
+use super::standalone::{SoloGroup, flush_as_leader, skip_commits, update_superblock};
+use super::{Followed, Replica};
+use crate::shard::recover::sync_dir;
+
+/// More than the group can have used without this replica.
+const TERM_GAP: u64 = 1 << 20;
+const INDEX_GAP: u64 = 1 << 40;
+
+type ChildHost<'a> = &'a dyn Fn(SlotRange) -> Result<Arc<dyn Host>>;
+
+/// See the module documentation. The replica must be closed, and `dir` is its directory as
+/// [`Host::fs_at`] takes it. `child_host` creates the child's directory if the log has a split.
+pub async fn make_sole_voter(
+    host: &Arc<dyn Host>,
+    dir: &Path,
+    options: Options,
+    executor: &Rc<dyn Executor>,
+    child_host: ChildHost<'_>,
+) -> Result<()> {
+    let fs = host.fs();
+    let mut staging = staging_dir(&RaftStore::peek_record(&fs)?);
+    let exists = fs.exists(&staging).map_err(|error| Error::io("look for", dir.join(&staging), error))?;
+    if !exists || RaftStore::peek_record(&host.fs_at(&dir.join(&staging))?).is_err() {
+        let (record, bootstrap) = apply_log(host, options, executor, child_host).await?;
+        staging = staging_dir(&record);
+        bootstrap.create_with(&host.fs_at(&dir.join(&staging))?, record.algorithm)?;
+    }
+    install(&fs, &staging).map_err(|error| Error::io("replace the Raft log in", fs.root(), error))?;
+    // A leftover directory does no harm.
+    let _ = fs.remove_dir(&staging.join(ENTRIES_DIR)).and_then(|()| fs.remove_dir(&staging));
+    sync_dir(&fs, Path::new(""))
+}
+
+/// Where the new Raft state is prepared. Each opening of the old log makes it obsolete.
+fn staging_dir(old: &MemberRecord) -> PathBuf {
+    format!("alone-{}-{}", old.hard_state.term, old.epoch).into()
+}
+
+/// Writes the whole log into tables. Returns the old Raft state and the new one.
+async fn apply_log(
+    host: &Arc<dyn Host>,
+    options: Options,
+    executor: &Rc<dyn Executor>,
+    child_host: ChildHost<'_>,
+) -> Result<(MemberRecord, Bootstrap)> {
+    let fs = host.fs();
+    let RecoveredStore { store, log, .. } = RaftStore::open(&fs, options.segment_bytes)?;
+    let record = store.record().clone();
+    drop(store);
+    let (id, old) = (record.id, record.extent.as_ref().map_or(&record.config.1, |extent| &extent.members));
+    let own = old
+        .member(id)
+        .ok_or_else(|| Error::invalid(format!("{} is not a member of its group", fs.root().display())))?;
+    let members = old.all_members().filter(|member| member.id == id || member.node != own.node);
+    let mut members = Vec::from_iter(members.map(|member| Member { is_voter: member.id == id, ..member.clone() }));
+    members.sort_by_key(|member| member.id);
+    // The directory may have been moved or copied since its node stopped.
+    update_superblock(&fs, |superblock| superblock.file_identity = 0)?;
+    loop {
+        let mut replica = Replica::open(Arc::clone(host), options.clone(), SoloGroup::new(id, &log)).await?;
+        match replica.follow_or_split().await? {
+            Followed::Split(split) => {
+                replica.split(&split, record.algorithm, executor, &|| child_host(split.given)).await?
+            }
+            Followed::Elected(term) => break flush_as_leader(replica, term, Rc::clone(executor)).await?,
+        }
+    }
+    update_superblock(&fs, |superblock| skip_commits(superblock, &**host))?;
+    let (term, index) = (Term(record.hard_state.term.0 + TERM_GAP), LogIndex(log.last_index().0 + INDEX_GAP));
+    let bootstrap = Bootstrap { cluster: record.cluster, id, members, last_included: LogId { term, index } };
+    Ok((record, bootstrap))
+}
+
+/// Moves the new log's only segment into place, and then `member`.
+fn install(fs: &Arc<dyn Fs>, staging: &Path) -> std::io::Result<()> {
+    let (entries, staged) = (Path::new(ENTRIES_DIR), staging.join(ENTRIES_DIR));
+    if let Some(segment) = fs.list(&staged)?.first() {
+        fs.list(entries)?.iter().try_for_each(|name| fs.remove_file(&entries.join(name)))?;
+        fs.sync_dir(entries)?;
+        fs.rename(&staged.join(segment), &entries.join(segment))?;
+    }
+    fs.sync_dir(entries)?;
+    fs.sync_dir(&staged)?;
+    fs.rename(&staging.join(MEMBER_FILE), Path::new(MEMBER_FILE))?;
+    fs.sync_dir(Path::new(""))?;
+    fs.sync_dir(staging)
+}
