@@ -9,8 +9,9 @@ use corering_engine::raft::RaftGroup as _;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::{SLOTS, SlotRange};
 
+use crate::load::LoadMeter;
 use crate::placement::{Group, Layout, Move, Node, NodeState, groups_wanted};
-use crate::report::Order;
+use crate::report::{Order, Policy};
 use crate::{GroupId, GroupView, Groups, View};
 
 /// No group splits while one of its nodes has this many replicas.
@@ -21,6 +22,8 @@ const SLOT_BYTES_MIN: f64 = 65_536.0;
 /// In failover timeouts: how long a split or a leadership transfer is tried, and the pause before
 /// the same transfer is ordered again. A leader with a slow disk hands its leadership back.
 const ORDER_TIMEOUT: u64 = 20;
+/// In failover timeouts: the period over which the load is measured.
+const LOAD_PERIOD: u64 = 30;
 
 #[derive(Default)]
 pub(crate) struct Balancer {
@@ -31,6 +34,7 @@ pub(crate) struct Balancer {
     requested: Vec<SlotRange>,
     /// When a member of the root group was first seen.
     first_seen_ns: BTreeMap<NodeId, u64>,
+    load: LoadMeter,
 }
 
 impl Balancer {
@@ -48,8 +52,30 @@ fn weight(group: &GroupView, cluster_bytes: u64) -> u64 {
 }
 
 impl Groups {
+    pub(crate) fn own_policy(&self) -> Policy {
+        let crate::Config { replicas, groups_per_node, rebuild_after, .. } = self.config;
+        Policy { replicas, groups_per_node, rebuild_after }
+    }
+
+    /// Where the nodes' settings differ, the value that moves the least data counts, whichever node leads.
+    pub fn policy(&self, view: &View) -> Policy {
+        view.nodes.values().map(|(report, _)| report.policy).fold(self.own_policy(), |all, one| Policy {
+            replicas: all.replicas.min(one.replicas),
+            groups_per_node: all.groups_per_node.min(one.groups_per_node),
+            rebuild_after: all.rebuild_after.max(one.rebuild_after),
+        })
+    }
+
+    /// Divides the free space among this node's replicas. Returns what they have not reserved.
+    pub(crate) fn share_disk(&self) -> u64 {
+        let replicas = Vec::from_iter(self.hosted.lock().values().filter_map(|hosted| hosted.replica.clone()));
+        replicas.iter().for_each(|replica| replica.monitor.share_disk(replicas.len()));
+        self.root.monitor.spare_bytes(&self.config.raft, replicas.len())
+    }
+
     /// The nodes, and the groups that have a leader.
     pub fn layout(&self, view: &View) -> Layout {
+        let policy = self.policy(view);
         let (members, now_ns) = (self.root.raft.status().members, self.now_ns());
         let first_seen_ns = &mut self.balancer.lock().first_seen_ns;
         let nodes = members.iter().map(|member| {
@@ -58,19 +84,25 @@ impl Groups {
             let state = match self.is_reporting(view, member.node) {
                 _ if !self.env.may_hold_data(member) => NodeState::Leaving,
                 true => NodeState::Active,
-                false if u128::from(silent_ns) > self.config.rebuild_after.as_nanos() => NodeState::Leaving,
+                false if u128::from(silent_ns) > policy.rebuild_after.as_nanos() => NodeState::Leaving,
                 false => NodeState::Silent,
             };
-            (member.node, Node { zone: report.map(|(report, _)| report.zone.clone()).unwrap_or_default(), state })
+            let (zone, spare_bytes) = report.map(|(it, _)| (it.zone.clone(), it.spare_bytes)).unwrap_or_default();
+            // Each half of a split has yet to write its own tables.
+            let halves = report.iter().flat_map(|(it, _)| &it.replicas).filter(|replica| !replica.is_pure);
+            let spare_bytes = spare_bytes.saturating_sub(halves.map(|replica| replica.table_bytes / 2).sum());
+            (member.node, Node { zone, state, spare_bytes })
         });
         let cluster_bytes = view.groups.values().map(|group| group.table_bytes).sum();
         let groups = view.groups.iter().filter_map(|(id, group)| {
             let mut replicas = group.members.voters.clone();
             let learners = group.members.learners.iter().filter(|node| !group.members.voters.contains(node));
-            replicas.extend(learners.take(self.config.replicas.saturating_sub(replicas.len())));
-            Some((*id, Group { weight: weight(group, cluster_bytes), replicas, leader: group.leader? }))
+            replicas.extend(learners.take(policy.replicas.saturating_sub(replicas.len())));
+            // Its log, and the reserve for that.
+            let bytes = group.table_bytes + 8 * self.config.raft.segment_bytes;
+            Some((*id, Group { weight: weight(group, cluster_bytes), bytes, replicas, leader: group.leader? }))
         });
-        Layout { nodes: nodes.collect(), groups: groups.collect(), replicas_per_group: self.config.replicas }
+        Layout { nodes: nodes.collect(), groups: groups.collect(), replicas_per_group: policy.replicas }
     }
 
     /// At the root group's leader: has a group halved as soon as it is ready for that.
@@ -80,6 +112,12 @@ impl Groups {
                 "a group needs two slots to split, and nodes with fewer than {REPLICAS_PER_NODE_MAX} replicas"
             ));
         }
+        if let Some(node) = too_full_to_split(&self.layout(&self.view()), slots)
+            .filter(|_| !self.orders().contains(&Order::Split(slots)))
+        {
+            self.balancer.lock().requested.retain(|other| *other != slots);
+            return Err(format!("node {node} has too little free space for a second copy of the group"));
+        }
         let requested = &mut self.balancer.lock().requested;
         requested.extend((!requested.contains(&slots)).then_some(slots));
         Ok(())
@@ -87,7 +125,32 @@ impl Groups {
 
     /// The next steps, after the orders in force. Repairs come first, then splits, moves and leaders.
     pub fn plan(&self, view: &View, in_force: &[Order]) -> Vec<Order> {
+        self.plan_for(view, self.layout(view), in_force)
+    }
+
+    /// If only a lack of free space has stopped the balancer: says which step it cannot take.
+    pub fn space_shortage(&self, view: &View) -> Option<String> {
+        // Disks are fuller for a while after a split.
+        let is_compacting = |group: &GroupView| {
+            !is_ready(view, Order::Split(group.slots))
+                && group.members.voters.iter().all(|node| self.is_reporting(view, *node))
+        };
+        if !self.orders().is_empty() || view.groups.values().any(is_compacting) || !self.plan(view, &[]).is_empty() {
+            return None;
+        }
+        let layout = self.layout(view);
+        let order = *self.plan_without_space_limits(view).first()?;
+        let node = if let Order::Split(slots) = order { too_full_to_split(&layout, slots) } else { order.receiver() }?;
+        Some(format!("cannot {order}: node {node} has too little free space"))
+    }
+
+    pub fn plan_without_space_limits(&self, view: &View) -> Vec<Order> {
         let mut layout = self.layout(view);
+        layout.nodes.values_mut().for_each(|node| node.spare_bytes = u64::MAX);
+        self.plan_for(view, layout, &[])
+    }
+
+    fn plan_for(&self, view: &View, mut layout: Layout, in_force: &[Order]) -> Vec<Order> {
         let is_whole = layout.groups.len() == view.groups.len() && view.slot_map().is_complete();
         let is_healthy = is_whole && layout.nodes.values().all(|node| node.state != NodeState::Silent);
         let leader = layout.next_leader().filter(|(group, to)| view.groups[group].members.voters.contains(to));
@@ -115,11 +178,15 @@ impl Groups {
     }
 
     fn due_splits(&self, view: &View, layout: &Layout) -> Vec<SlotRange> {
-        let wanted = groups_wanted(layout.active().count(), self.config.groups_per_node);
+        let wanted = groups_wanted(layout.active().count(), self.policy(view).groups_per_node);
         let requested = self.balancer.lock().requested.clone();
         let is_due =
             |slots: &SlotRange| usize::from(slots.len()) > usize::from(SLOTS) / wanted || requested.contains(slots);
-        view.groups.values().map(|group| group.slots).filter(|slots| is_due(slots) && has_room(view, *slots)).collect()
+        view.groups
+            .values()
+            .map(|group| group.slots)
+            .filter(|slots| is_due(slots) && has_room(view, *slots) && too_full_to_split(layout, *slots).is_none())
+            .collect()
     }
 
     /// Drops the orders that are done or hopeless, and issues those that can start.
@@ -140,14 +207,20 @@ impl Groups {
                         let is_open = from.map_or(!members.contains(to), |from| {
                             members.contains(from) && !members.voters.contains(&to)
                         });
-                        is_open && layout.state(to) == NodeState::Active
+                        is_open && layout.state(to) == NodeState::Active && layout.has_space(to, 1)
                     }
                 }
             });
             balancer.orders()
         };
         let plan = self.plan(&view, &in_force);
-        let Balancer { orders, recent, .. } = &mut *self.balancer.lock();
+        let Balancer { orders, recent, load, .. } = &mut *self.balancer.lock();
+        let transfers = load.sample(&view, &layout, now_ns, LOAD_PERIOD * self.failover_ns());
+        let are_voters = transfers.iter().all(|(group, to)| view.groups[group].members.voters.contains(to));
+        for (group, to) in transfers.into_iter().filter(|_| are_voters && plan.is_empty() && in_force.is_empty()) {
+            tracing::info!("balancing the load: {}", Order::Lead { group, to });
+            orders.push((Order::Lead { group, to }, now_ns));
+        }
         for (at, order) in plan.iter().copied().enumerate() {
             // A later step of a group presumes the earlier ones.
             let is_first = plan[..at].iter().all(|earlier| earlier.group() != order.group());
@@ -168,6 +241,15 @@ fn moves(layout: &mut Layout, next: fn(&Layout) -> Option<Move>) -> impl Iterato
 fn has_room(view: &View, slots: SlotRange) -> bool {
     let mut voters = view.groups.get(&GroupId::of(slots)).into_iter().flat_map(|group| &group.members.voters);
     slots.len() > 1 && voters.all(|node| view.replica_count(*node) < REPLICAS_PER_NODE_MAX)
+}
+
+fn too_full_to_split(layout: &Layout, slots: SlotRange) -> Option<NodeId> {
+    let group = layout.groups.get(&GroupId::of(slots))?;
+    group
+        .replicas
+        .iter()
+        .copied()
+        .find(|node| layout.state(*node) == NodeState::Active && !layout.has_space(*node, group.bytes))
 }
 
 fn conflicts(view: &View, order: Order, other: Order) -> bool {

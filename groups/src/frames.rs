@@ -11,12 +11,14 @@
 
 use std::sync::Arc;
 
+use corering_engine::backup::BackupTarget;
 use corering_engine::raft::ReplicaId;
 use corering_engine::runtime::LocalFuture;
 use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame, SendQueueFull};
 use corering_engine::wire::Wire;
 use corering_engine::{SessionId, SessionKey, wire_enums};
 
+use crate::maintenance::Task;
 use crate::report::NodeReport;
 use crate::{CallError, GroupId, TxnId};
 
@@ -68,8 +70,16 @@ pub enum Call {
     Capture(u64),
     WriteBackup {
         attempt: u64,
-        dir: String,
+        target: BackupTarget,
     },
+    RemoveEarlierBackups(BackupTarget),
+    /// Start this task. `None` while it is running, then the leader's slots.
+    Maintain {
+        id: u64,
+        task: Task,
+    },
+    /// For [`Environment::describe`](crate::Environment::describe).
+    Describe(String),
     /// A step of a transaction at a participant.
     Txn {
         id: TxnId,
@@ -104,7 +114,8 @@ wire_enums! {
     Message { 0 => Report(report), 1 => Call { id, group, call }, 2 => Reply { id, result }, 3 => Stream { id, event }, 4 => Notice(bytes) }
     Call {
         0 => IsRemoved(replica), 1 => Snapshot(stream), 2 => Sessions { wanted, guests },
-        3 => Flush, 4 => Pause(attempt), 5 => Capture(attempt), 6 => WriteBackup { attempt, dir },
+        3 => Flush, 4 => Pause(attempt), 5 => Capture(attempt), 6 => WriteBackup { attempt, target },
+        60 => RemoveEarlierBackups(target), 61 => Maintain { id, task }, 62 => Describe(request),
         7 => Txn { id, step }, 8 => Outcome(id),
     }
     StreamEvent { 0 => Chunk { number, bytes }, 1 => Taken(count), 2 => Closed }

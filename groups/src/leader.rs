@@ -26,6 +26,7 @@ use crate::coordinator::Coordinator;
 use crate::frames::{Call, Message};
 use crate::gate::{Gate, NOBODY};
 use crate::guests::{self, GuestRequests};
+use crate::maintenance::Maintenance;
 use crate::members::{Step, next_step, without_strays};
 use crate::participant::{Drafts, Participant};
 use crate::report::Order;
@@ -42,6 +43,7 @@ pub struct Leader {
     pub engine: Engine,
     pub client: Client,
     pub(crate) raft: Arc<RaftNode>,
+    pub(crate) maintenance: Maintenance,
     pub(crate) calls: Mailbox<IncomingCall>,
     pub(crate) guests: GuestRequests,
     pub(crate) barrier: Barrier,
@@ -69,6 +71,7 @@ impl Leader {
             client: engine.client(),
             engine,
             raft: Arc::clone(&local.raft),
+            maintenance: Maintenance::default(),
             calls,
             guests,
             barrier,
@@ -181,7 +184,7 @@ impl Groups {
 
     async fn follow_orders(&self, leader: &Leader, executor: &dyn Executor) -> Resignation {
         let mut stray_ticks = 0;
-        while !self.is_stopping.load(Ordering::Relaxed) {
+        while !self.is_stopping.load(Ordering::Relaxed) && !leader.maintenance.must_resign.load(Ordering::Relaxed) {
             let recent = leader.raft.status().commit_index;
             executor.sleep(self.tick()).await;
             leader.drop_abandoned_capture(self.failover_ns());
@@ -238,7 +241,12 @@ impl Groups {
             Call::Txn { id, step } => self.participate(leader, drafts, id, step, &**executor).await,
             Call::Outcome(id) => encoded(leader.outcome(id).await),
             Call::Capture(attempt) => encoded(leader.capture(attempt).await),
-            Call::WriteBackup { attempt, dir } => encoded(leader.write_backup(attempt, &dir)),
+            Call::WriteBackup { attempt, target } => encoded(leader.write_backup(attempt, target)),
+            Call::RemoveEarlierBackups(target) => {
+                encoded(self.on_worker(move |host| target.remove_earlier(host)).await)
+            }
+            Call::Maintain { id, task } => return leader.maintain(id, task, |result| reply(encoded(result))).await,
+            Call::Describe(request) => encoded(self.describe(leader, request).await),
         });
     }
 

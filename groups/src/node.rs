@@ -9,11 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
+use corering_engine::backup::BackupStats;
 use corering_engine::event::Event;
 use corering_engine::raft::{Member, RaftGroup as _, RaftOptions, ReplicaId, Term};
 use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_engine::runtime::{Clock, Executor, Host, LocalFuture};
-use corering_engine::{Error, Options, Result};
+use corering_engine::{Error, Options, Pending, Result};
 use futures_lite::future::or;
 use parking_lot::Mutex;
 
@@ -61,6 +62,10 @@ pub trait Environment: Send + Sync {
     fn drain<'a>(&'a self, leader: &'a Arc<Leader>, executor: &'a dyn Executor) -> LocalFuture<'a, ()>;
     /// The engine has stopped. It is closed when this returns, if it is still open.
     fn stop_serving<'a>(&'a self, leader: &'a Arc<Leader>, executor: &'a dyn Executor) -> LocalFuture<'a, ()>;
+    /// Answers a request of [`Groups::describe_all`] for one data group. Must not block.
+    fn describe(&self, _leader: &Leader, _request: String) -> Pending<String> {
+        Pending::ready(Ok(String::new()))
+    }
     /// A replica of a data group cannot continue, for example because its disk has failed.
     fn on_failure(&self, group: GroupId, error: Error);
     /// Receives what a node has passed to [`Groups::notify_root`]. Must not block.
@@ -77,6 +82,7 @@ pub struct Groups {
     slot_map: ArcSwap<SlotMap>,
     pub(crate) hosted: Mutex<BTreeMap<GroupId, Hosted>>,
     pub(crate) balancer: Mutex<Balancer>,
+    pub(crate) backups: Mutex<BackupStats>,
     pub(crate) calls: PendingCalls,
     pub(crate) streams: Streams,
     /// Wakes [`Groups::run`].
@@ -107,6 +113,7 @@ impl Groups {
             view: Mutex::default(),
             slot_map: ArcSwap::default(),
             balancer: Mutex::default(),
+            backups: Mutex::default(),
             streams: Streams::default(),
             changed: Event::default(),
             owes_report: AtomicBool::new(false),
@@ -265,6 +272,8 @@ impl Groups {
                 replicas,
                 transfers,
                 orders,
+                spare_bytes: self.share_disk(),
+                policy: self.own_policy(),
                 ..sent
             };
             if self.owes_report.swap(false, Ordering::Relaxed) || report.is_news(&sent) || self.now_ns() >= due_ns {

@@ -26,12 +26,15 @@ pub struct Node {
     /// A node without a zone shares one with no other.
     pub zone: String,
     pub state: NodeState,
+    pub spare_bytes: u64,
 }
 
 #[derive(Clone, Debug)]
 pub struct Group {
     /// In proportion to its bytes, and above zero.
     pub weight: u64,
+    /// The free space that a further copy needs.
+    pub bytes: u64,
     pub replicas: Vec<NodeId>,
     pub leader: NodeId,
 }
@@ -66,7 +69,7 @@ impl Layout {
     }
 
     /// Sums amounts for each active node.
-    fn tally(&self, amounts: impl Iterator<Item = (NodeId, u64)>) -> BTreeMap<NodeId, u64> {
+    pub(crate) fn tally(&self, amounts: impl Iterator<Item = (NodeId, u64)>) -> BTreeMap<NodeId, u64> {
         let mut sums: BTreeMap<_, _> = self.active().map(|node| (node, 0)).collect();
         amounts.for_each(|(node, amount)| _ = sums.entry(node).and_modify(|sum| *sum += amount));
         sums
@@ -88,6 +91,17 @@ impl Layout {
         counts.max().filter(|count| *count > (self.replicas_per_group / 2).max(1)).unwrap_or(0)
     }
 
+    pub fn has_space(&self, node: NodeId, bytes: u64) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.spare_bytes >= bytes)
+    }
+
+    /// The next replacement of one of the root group's voters, by the rules of [`Layout::next_repair`].
+    pub fn next_root_voter(&self, voters: Vec<NodeId>) -> Option<Move> {
+        let (replicas_per_group, leader) = (voters.len(), *voters.first()?);
+        let groups = [(GroupId::ROOT, Group { weight: 1, bytes: 0, replicas: voters, leader })].into();
+        Layout { nodes: self.nodes.clone(), groups, replicas_per_group }.next_repair()
+    }
+
     fn replicas_after(&self, Move { group, from, to }: Move) -> Vec<NodeId> {
         let staying = self.groups[&group].replicas.iter().copied().filter(|node| Some(*node) != from && *node != to);
         staying.chain([to]).collect()
@@ -98,6 +112,9 @@ impl Layout {
         if let Some((group, replicas)) = self.groups.get_mut(&step.group).zip(replicas) {
             group.leader = if replicas.contains(&group.leader) { group.leader } else { replicas[0] };
             group.replicas = replicas;
+            self.nodes
+                .entry(step.to)
+                .and_modify(|node| node.spare_bytes = node.spare_bytes.saturating_sub(group.bytes));
         }
     }
 
@@ -106,7 +123,8 @@ impl Layout {
         let loads = self.loads();
         // The best move of a group from one of `sources`, and the zone risk after it.
         let best = |group: GroupId, sources: &[Option<NodeId>]| {
-            let targets = loads.keys().filter(|node| !self.groups[&group].replicas.contains(node));
+            let Group { replicas, bytes, .. } = &self.groups[&group];
+            let targets = loads.keys().filter(|node| !replicas.contains(node) && self.has_space(**node, *bytes));
             let steps = targets.flat_map(|to| sources.iter().map(|from| Move { group, from: *from, to: *to }));
             steps.map(|step| (self.zone_risk(&self.replicas_after(step)), step)).min_by_key(|(risk, step)| {
                 (*risk, loads[&step.to], Reverse(step.from.and_then(|from| loads.get(&from))))
@@ -126,7 +144,7 @@ impl Layout {
     }
 
     /// The next move that evens out the weights: to the emptiest node that can take a replica, from
-    /// the fullest that can give one.
+    /// the fullest that can give one. Unlike a repair, it leaves the replica room to grow.
     pub fn next_balancing_move(&self) -> Option<Move> {
         let loads = self.loads();
         let mut sources = Vec::new();
@@ -140,7 +158,9 @@ impl Layout {
         targets.into_iter().find_map(|(target_load, to)| {
             sources.iter().take_while(|(load, ..)| *load > target_load).find_map(|(load, from, id, group)| {
                 let step = Move { group: *id, from: Some(*from), to };
-                let helps = load - target_load > group.weight && !group.replicas.contains(&to);
+                let helps = load - target_load > group.weight
+                    && !group.replicas.contains(&to)
+                    && self.has_space(to, 2 * group.bytes);
                 (helps && self.zone_risk(&self.replicas_after(step)) <= self.zone_risk(&group.replicas)).then_some(step)
             })
         })
@@ -177,11 +197,11 @@ impl Layout {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    fn three_nodes(zones: u16) -> Layout {
-        let group = Group { weight: 16_384, replicas: (0..3).map(NodeId).collect(), leader: NodeId(0) };
+    pub fn three_nodes(zones: u16) -> Layout {
+        let group = Group { weight: 16_384, bytes: 100, replicas: (0..3).map(NodeId).collect(), leader: NodeId(0) };
         let mut layout = Layout { nodes: BTreeMap::new(), groups: [(GroupId(0), group)].into(), replicas_per_group: 3 };
         (0..3).for_each(|node| add_node(&mut layout, node, zones));
         layout
@@ -190,7 +210,7 @@ mod tests {
     /// Also splits the groups as a cluster would. A group's weight is its number of slots.
     fn add_node(layout: &mut Layout, node: u16, zones: u16) {
         let zone = node.checked_rem(zones).map(|zone| zone.to_string()).unwrap_or_default();
-        layout.nodes.insert(NodeId(node), Node { zone, state: NodeState::Active });
+        layout.nodes.insert(NodeId(node), Node { zone, state: NodeState::Active, spare_bytes: u64::MAX });
         while layout.groups.len() < groups_wanted(layout.nodes.len(), 2) {
             layout.groups.values_mut().for_each(|group| group.weight /= 2);
             let children =
@@ -199,7 +219,7 @@ mod tests {
         }
     }
 
-    fn settle(layout: &mut Layout) -> Vec<Move> {
+    pub fn settle(layout: &mut Layout) -> Vec<Move> {
         let mut moves = Vec::new();
         for _ in 0..1000 {
             if let Some(step) = layout.next_repair().or_else(|| layout.next_balancing_move()) {
@@ -273,6 +293,16 @@ mod tests {
         assert_eq!(set(3, NodeState::Silent), (vec![], 2));
         assert_eq!(set(3, NodeState::Leaving), (vec![Some(NodeId(3)); 6], 0));
         assert_eq!(set(2, NodeState::Leaving), (vec![], 0));
+    }
+
+    #[test]
+    fn a_node_gets_only_the_replicas_that_fit() {
+        let mut layout = three_nodes(0);
+        add_node(&mut layout, 3, 0);
+        layout.nodes.get_mut(&NodeId(3)).unwrap().spare_bytes = 350;
+        assert_eq!(settle(&mut layout).len(), 2);
+        layout.nodes.remove(&NodeId(0));
+        assert_eq!(settle(&mut layout).iter().filter(|step| step.to == NodeId(3)).count(), 1);
     }
 
     #[test]

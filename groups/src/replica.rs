@@ -105,6 +105,7 @@ impl LocalReplica {
     }
 
     pub(crate) fn report(&self) -> Option<ReplicaReport> {
+        let unready = self.unready_voters();
         let (status, state) = (self.raft.status(), self.state.lock());
         let nodes = |is_voter| {
             let mut nodes =
@@ -120,7 +121,8 @@ impl LocalReplica {
             is_established: status.commit_index > LogIndex::ZERO,
             is_pure: bytes.is_some_and(|(_, impure)| impure == 0),
             table_bytes: bytes.map_or(0, |(all, _)| all),
-            leads: leads.then(|| Membership { voters: nodes(true), learners: nodes(false) }),
+            commands: state.leader.as_ref().map_or(0, |leader| leader.commands()),
+            leads: leads.then(|| Membership { voters: nodes(true), learners: nodes(false), unready }),
         })
     }
 }

@@ -1,6 +1,7 @@
 //! What each node regularly sends to all others.
 
 use std::fmt;
+use std::time::Duration;
 
 use corering_engine::raft::Term;
 use corering_engine::runtime::peers::NodeId;
@@ -22,6 +23,17 @@ pub struct NodeReport {
     pub transfers: Vec<TransferReport>,
     /// Only the root group's leader has any. It repeats each until it is carried out.
     pub orders: Vec<Order>,
+    /// The free space that its replicas have not reserved.
+    pub spare_bytes: u64,
+    pub policy: Policy,
+}
+
+/// The settings that should be equal on all nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Policy {
+    pub replicas: usize,
+    pub groups_per_node: usize,
+    pub rebuild_after: Duration,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,6 +45,8 @@ pub struct ReplicaReport {
     /// Its tables hold no keys of other groups.
     pub is_pure: bool,
     pub table_bytes: u64,
+    /// The commands that it has run since it became leader.
+    pub commands: u64,
     /// Set while the replica serves as leader.
     pub leads: Option<Membership>,
 }
@@ -41,6 +55,8 @@ pub struct ReplicaReport {
 pub struct Membership {
     pub voters: Vec<NodeId>,
     pub learners: Vec<NodeId>,
+    /// The voters on which an election could not rely now.
+    pub unready: Vec<NodeId>,
 }
 
 impl Membership {
@@ -102,7 +118,7 @@ impl fmt::Display for Order {
 impl NodeReport {
     /// Whether it differs from `sent` in more than sizes, so that the other nodes need it at once.
     pub(crate) fn is_news(&self, sent: &NodeReport) -> bool {
-        let without_size = |replica: &ReplicaReport| ReplicaReport { table_bytes: 0, ..replica.clone() };
+        let without_size = |replica: &ReplicaReport| ReplicaReport { table_bytes: 0, commands: 0, ..replica.clone() };
         self.orders != sent.orders || self.replicas.iter().map(without_size).ne(sent.replicas.iter().map(without_size))
     }
 }
@@ -110,9 +126,10 @@ impl NodeReport {
 wire_structs! {
     GroupId { 0 }
     Move { group, from, to }
-    NodeReport { run, sequence, zone, replicas, transfers, orders }
-    ReplicaReport { slots, term, is_established, is_pure, table_bytes, leads }
-    Membership { voters, learners }
+    NodeReport { run, sequence, zone, replicas, transfers, orders, spare_bytes, policy }
+    Policy { replicas, groups_per_node, rebuild_after }
+    ReplicaReport { slots, term, is_established, is_pure, table_bytes, commands, leads }
+    Membership { voters, learners, unready }
     TransferReport { group, bytes_done, bytes_total }
 }
 

@@ -26,7 +26,7 @@ impl GroupId {
         if self.is_root() { ROOT_GROUP_DIR.to_owned() } else { format!("{:05}", self.0) }
     }
 
-    pub(crate) fn from_dir_name(name: &str) -> Option<GroupId> {
+    pub fn from_dir_name(name: &str) -> Option<GroupId> {
         name.parse().ok().map(GroupId).filter(|group| group.0 < SLOTS && group.dir_name() == name)
     }
 
@@ -65,6 +65,13 @@ impl SlotMap {
 
     pub fn is_complete(&self) -> bool {
         SlotRange::cover_all(self.ranges.iter().copied())
+    }
+
+    /// The slots of the groups that this node has not heard of.
+    pub fn gaps(&self) -> impl Iterator<Item = SlotRange> {
+        let ends = [0].into_iter().chain(self.ranges.iter().map(|range| range.end()));
+        let starts = self.ranges.iter().map(|range| range.start()).chain([SLOTS]);
+        ends.zip(starts).filter(|(end, start)| end < start).filter_map(|(end, start)| SlotRange::new(end, start))
     }
 
     pub fn range_of(&self, slot: u16) -> Option<SlotRange> {

@@ -63,8 +63,12 @@ impl View {
 
     /// Whether the node has a replica with exactly these slots, and without foreign keys.
     pub fn is_pure(&self, node: NodeId, slots: SlotRange) -> bool {
-        let mut replicas = self.nodes.get(&node).into_iter().flat_map(|(report, _)| &report.replicas);
-        replicas.any(|replica| replica.slots == slots && replica.is_pure)
+        self.replica(node, GroupId::of(slots)).is_some_and(|replica| replica.slots == slots && replica.is_pure)
+    }
+
+    /// What a node last reported about its replica of a group.
+    pub fn replica(&self, node: NodeId, group: GroupId) -> Option<&ReplicaReport> {
+        self.nodes.get(&node)?.0.replicas.iter().find(|replica| GroupId::of(replica.slots) == group)
     }
 
     pub fn replica_count(&self, node: NodeId) -> usize {

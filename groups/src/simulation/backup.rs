@@ -20,6 +20,7 @@ fn copy_tree(from: &dyn Fs, to: &dyn Fs, path: &Path) {
         let _ = to.create_dir(path);
         return names.iter().for_each(|name| copy_tree(from, to, &path.join(name)));
     }
+    let _ = to.remove_file(path);
     let file = from.open(path, OpenMode::Read).unwrap();
     let mut bytes = vec![0; file.size().unwrap() as usize];
     file.read_all_blocking(0, &mut bytes).unwrap();
@@ -32,7 +33,9 @@ pub fn back_up(cluster: &Rc<Cluster>) {
     let sim = cluster.world.machine(root.own_node().unwrap());
     let executor = sim.executor("backup");
     cluster
-        .block_on(async move |_| sim.spawn("backup", async move { root.back_up("backup", &*executor).await }).await)
+        .block_on(async move |_| {
+            sim.spawn("backup", async move { root.back_up(super::operations::per_node(), &*executor).await }).await
+        })
         .unwrap();
 }
 

@@ -7,6 +7,7 @@ mod commits;
 mod drafts;
 mod faults;
 mod moves;
+mod operations;
 mod sessions;
 mod splits;
 

@@ -1,0 +1,116 @@
+//! How many failures each data group can survive now, and why not more.
+//!
+//! Guards: a voter counts only if its replica runs, and an election could rely on its vote.
+
+use std::time::Duration;
+
+use corering_engine::raft::{Member, RaftGroup as _};
+use corering_engine::runtime::peers::NodeId;
+use corering_engine::slots::SlotRange;
+
+use crate::{GroupId, GroupView, Groups, LocalReplica, View};
+
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct GroupHealth {
+    pub slots: SlotRange,
+    pub leader: Option<NodeId>,
+    /// The number of further voters that can fail without loss of quorum.
+    pub spare_voters: usize,
+    /// Fewer voters work than `replicas` asks for.
+    pub is_under_replicated: bool,
+    pub problems: Vec<String>,
+}
+
+/// The voters whose node has a newer replica. They are gone, but count until that replaces them.
+pub fn superseded_voters(members: &[Member]) -> impl Iterator<Item = &Member> {
+    members.iter().filter(|old| old.is_voter && members.iter().any(|new| new.node == old.node && !new.is_voter))
+}
+
+impl LocalReplica {
+    pub(crate) fn unready_voters(&self) -> Vec<NodeId> {
+        let status = self.raft.status();
+        let mut ids = self.raft.incoming_voters();
+        ids.extend(superseded_voters(&status.members).map(|member| member.id));
+        ids.extend(status.since_last_contact.iter().filter(|(_, time)| *time > UNRESPONSIVE_AFTER).map(|(id, _)| *id));
+        status.members.iter().filter(|it| it.is_voter && ids.contains(&it.id)).map(|member| member.node).collect()
+    }
+}
+
+impl Groups {
+    /// Covers all slots, in order. The `unreachable` nodes count as silent at once.
+    pub fn health(&self, view: &View, unreachable: &[NodeId]) -> Vec<GroupHealth> {
+        let is_up = |node| self.is_reporting(view, node) && !unreachable.contains(&node);
+        if self.is_grown() { assess_all(view, self.policy(view).replicas, &is_up) } else { Vec::new() }
+    }
+}
+
+fn assess_all(view: &View, replicas: usize, is_up: &dyn Fn(NodeId) -> bool) -> Vec<GroupHealth> {
+    let mut all = Vec::from_iter(view.groups.values().map(|group| assess(view, group, replicas, is_up)));
+    all.extend(view.slot_map().gaps().map(|slots| {
+        let problems = vec!["no running node reports a replica".to_owned()];
+        GroupHealth { slots, leader: None, spare_voters: 0, is_under_replicated: true, problems }
+    }));
+    all.sort_by_key(|health| health.slots.start());
+    all
+}
+
+fn assess(view: &View, group: &GroupView, replicas: usize, is_up: &dyn Fn(NodeId) -> bool) -> GroupHealth {
+    let (id, voters) = (GroupId::of(group.slots), &group.members.voters);
+    let problem = |node: &NodeId| match *node {
+        node if !is_up(node) => Some(format!("node {node} is silent")),
+        node if view.replica(node, id).is_none() => Some(format!("node {node} runs no replica")),
+        node if group.members.unready.contains(&node) => Some(format!("the replica on node {node} is not ready")),
+        _ => None,
+    };
+    let mut problems = Vec::from_iter(voters.iter().filter_map(problem));
+    let working = voters.len() - problems.len();
+    if voters.is_empty() {
+        let holders = view.nodes.keys().filter(|node| is_up(**node) && view.replica(**node, id).is_some());
+        problems.push(format!("it has running replicas on the nodes {:?}", Vec::from_iter(holders.map(|node| node.0))));
+    } else if voters.len() < replicas {
+        problems.push(format!("it has {} of {replicas} voters", voters.len()));
+    }
+    let leader = group.leader.filter(|node| is_up(*node));
+    let spare_voters = leader.map_or(0, |_| working.saturating_sub(voters.len() / 2 + 1));
+    GroupHealth { slots: group.slots, leader, spare_voters, is_under_replicated: working < replicas, problems }
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_engine::raft::Term;
+
+    use super::*;
+    use crate::report::{Membership, NodeReport, ReplicaReport};
+
+    #[test]
+    fn only_voters_that_run_and_are_ready_count_and_unknown_slots_have_no_leader() {
+        let [slots, unknown] = SlotRange::ALL.halves().unwrap();
+        for (running, up, unready, problem) in [
+            (3, 3, None, ""),
+            (3, 2, None, "node 2 is silent"),
+            (2, 3, None, "node 2 runs no replica"),
+            (3, 3, Some(NodeId(1)), "the replica on node 1 is not ready"),
+        ] {
+            let mut view = View::default();
+            for node in 0..running {
+                let (voters, unready) = ((0..3).map(NodeId).collect(), Vec::from_iter(unready));
+                let leads = (node == 0).then_some(Membership { voters, learners: Vec::new(), unready });
+                let replica = ReplicaReport {
+                    slots,
+                    term: Term(1),
+                    is_established: true,
+                    is_pure: true,
+                    table_bytes: 0,
+                    commands: 0,
+                    leads,
+                };
+                view.record(NodeId(node), NodeReport { replicas: vec![replica], ..NodeReport::default() }, 0);
+            }
+            let [known, gap] = &assess_all(&view, 3, &|node| node.0 < up)[..] else { panic!() };
+            assert_eq!((known.problems.concat().as_str(), known.spare_voters), (problem, problem.is_empty().into()));
+            assert_eq!((known.is_under_replicated, gap.slots, gap.leader), (!problem.is_empty(), unknown, None));
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! An operator's work: repeated backups, the recovery of a lost quorum, and uneven load.
+
+use std::rc::Rc;
+
+use corering_engine::backup::ClusterBackupOptions;
+use corering_engine::replication::make_sole_voter;
+use corering_engine::runtime::peers::NodeId;
+use corering_engine::slots::SlotRange;
+use corering_engine::{BackupReport, Options};
+use corering_simulator::{CrashKind, Link, Phase};
+
+use super::backup::restore;
+use super::cluster::{Cluster, FAILOVER, KEYS, MS, key_in, with_cluster};
+use super::for_each_seed;
+use crate::{CallResult, GroupId};
+
+const FIRST: NodeId = NodeId(0);
+
+pub fn per_node() -> ClusterBackupOptions {
+    ClusterBackupOptions { is_per_node: true, ..shared() }
+}
+
+fn shared() -> ClusterBackupOptions {
+    ClusterBackupOptions { dir: "backup".to_owned(), ..ClusterBackupOptions::default() }
+}
+
+fn keys() -> [Vec<u8>; 2] {
+    SlotRange::ALL.halves().unwrap().map(|slots| key_in(slots, "key", 0))
+}
+
+fn write(cluster: &Rc<Cluster>, value: u8) {
+    for key in keys() {
+        cluster.block_on(async move |cluster| cluster.put(&key, &[value]).await);
+    }
+}
+
+/// Returns `None` if the first node crashed.
+fn back_up(cluster: &Rc<Cluster>) -> Option<CallResult<BackupReport>> {
+    let (node, sim) = (cluster.nodes.borrow()[&FIRST].clone(), cluster.world.machine(FIRST));
+    let (executor, crashes, (sender, receiver)) =
+        (sim.executor("backup"), cluster.crashes.get(), std::sync::mpsc::channel());
+    drop(sim.spawn("backup", async move { sender.send(node.back_up(shared(), &*executor).await) }));
+    let mut result = None;
+    cluster.wait_until("the backup", || {
+        result = receiver.try_recv().ok();
+        result.is_some() || cluster.crashes.get() > crashes
+    });
+    result.filter(|_| cluster.crashes.get() == crashes)
+}
+
+/// Returns the value that the backup has afterwards, or `None` if there was no crash.
+fn repeat_backup_with_crash(seed: u64, point: u64) -> Option<u8> {
+    with_cluster(
+        seed,
+        1,
+        Link::RELIABLE,
+        |config| config.raft.failover /= 4,
+        |cluster| {
+            cluster.split_into(2);
+            write(cluster, 1);
+            back_up(cluster).unwrap().unwrap();
+            write(cluster, 2);
+            let machine = cluster.world.machine(FIRST);
+            machine.crash_at(machine.crash_points() + point, Phase::Before);
+            let result = back_up(cluster);
+            machine.clear_crash_point();
+            let [one, other] =
+                restore(cluster, |client| keys().map(|key| client.get(KEYS, &key).unwrap().unwrap().bytes[0])).unwrap();
+            assert!(one == other && result.as_ref().is_none_or(|result| result.is_ok() && one == 2), "point {point}");
+            cluster.settle();
+            back_up(cluster).unwrap().unwrap();
+            let names = machine.host().fs().list("backup/00000".as_ref()).unwrap();
+            assert_eq!(names.iter().filter(|name| name.starts_with("image")).count(), 1, "point {point}");
+            result.is_none().then_some(one)
+        },
+    )
+}
+
+#[test]
+fn a_crash_at_each_write_of_a_backup_leaves_the_earlier_one_or_the_new_one() {
+    for_each_seed(0..1, |seed| {
+        let values = Vec::from_iter((0..).map_while(|point| repeat_backup_with_crash(seed, point)));
+        println!("{} crash points", values.len());
+        assert!(values.contains(&1) && values.contains(&2), "{values:?}");
+    });
+}
+
+/// Returns whether the tool crashed. It is then run again.
+fn recover_with_crash(seed: u64, point: u64) -> bool {
+    with_cluster(
+        seed,
+        3,
+        Link::RELIABLE,
+        |_| (),
+        |cluster| {
+            cluster.split_into(1);
+            write(cluster, 1);
+            cluster.run_for(50 * MS);
+            let before = cluster.view().groups[&GroupId(0)].term;
+            (0..3).for_each(|node| cluster.crash(NodeId(node), CrashKind::Machine));
+            let (sim, (sender, receiver), mut has_crashed) =
+                (cluster.world.machine(FIRST), std::sync::mpsc::channel(), false);
+            let start_tool = || {
+                let (dir, executor, sender) = (GroupId(0).dir(), sim.executor("tool"), sender.clone());
+                let (host, options) =
+                    (sim.host_at(dir.to_str().unwrap()), Options { segment_bytes: 64 << 10, ..Options::default() });
+                drop(sim.spawn("tool", async move {
+                    sender.send(make_sole_voter(&host, &dir, options, &executor, &|_| unreachable!()).await)
+                }));
+            };
+            sim.crash_at(sim.crash_points() + point, Phase::Before);
+            start_tool();
+            if cluster.world.run_for(5000 * MS).is_err() {
+                has_crashed = true;
+                cluster.crash(FIRST, CrashKind::Machine);
+                start_tool();
+                assert!(cluster.world.run_for(5000 * MS).is_ok());
+            }
+            sim.clear_crash_point();
+            receiver.try_iter().last().unwrap().unwrap_or_else(|error| panic!("point {point}: {error}"));
+            cluster.crash(FIRST, CrashKind::Machine);
+            cluster.start(FIRST);
+            assert_eq!(cluster.block_on(async |cluster| cluster.get(&keys()[1]).await).unwrap(), Some(vec![1]));
+            if !has_crashed {
+                // The other replicas are rebuilt, and can then go on without this one.
+                write(cluster, 2);
+                (1..3).for_each(|node| cluster.start(NodeId(node)));
+                cluster.wait_until("three voters", || {
+                    cluster.view().groups.get(&GroupId(0)).is_some_and(|group| {
+                        group.term.0 > before.0 + 1000
+                            && group.members.voters.len() == 3
+                            && group.members.unready.is_empty()
+                    })
+                });
+                cluster.crash(FIRST, CrashKind::Machine);
+                assert_eq!(cluster.block_on(async |cluster| cluster.get(&keys()[1]).await).unwrap(), Some(vec![2]));
+            }
+            has_crashed
+        },
+    )
+}
+
+#[test]
+fn one_replica_recovers_its_group_despite_a_crash_at_each_write() {
+    for_each_seed(0..3, |seed| assert!(!recover_with_crash(seed, 1 << 30)));
+    let points = for_each_seed(0..1, |seed| (0..).take_while(|point| recover_with_crash(seed, *point)).count());
+    println!("crash points: {points:?}");
+    assert!(points.iter().all(|points| *points > 20));
+}
+
+#[test]
+fn the_leader_can_fail_as_soon_as_a_rebuilt_replica_counts() {
+    for_each_seed(0..3, |seed| {
+        with_cluster(
+            seed,
+            3,
+            Link::RELIABLE,
+            |_| (),
+            |cluster| {
+                cluster.split_into(1);
+                cluster.settle();
+                let leader = cluster.view().groups[&GroupId(0)].leader.unwrap();
+                let (rebuilt, replica) =
+                    (NodeId((leader.0 + 1) % 3), cluster.nodes.borrow()[&leader].replica(GroupId(0)).unwrap());
+                cluster.crash(rebuilt, CrashKind::Process);
+                cluster.world.machine(rebuilt).host().fs().remove_file(&GroupId(0).dir().join("member")).unwrap();
+                cluster.start(rebuilt);
+                for expected in [&[rebuilt][..], &[]] {
+                    let is_reached = |_| {
+                        cluster.run_for(MS / 50);
+                        replica.unready_voters() == expected
+                    };
+                    assert!((0..500_000).any(is_reached));
+                }
+                // Frames in flight are lost with it.
+                *cluster.drops.borrow_mut() = Box::new(|_| true);
+                cluster.crash(leader, CrashKind::Machine);
+                cluster.run_for(50 * MS);
+                *cluster.drops.borrow_mut() = Box::new(|_| false);
+                write(cluster, 1);
+            },
+        );
+    });
+}
+
+#[test]
+fn two_busy_leaders_on_one_node_are_parted_once() {
+    with_cluster(
+        0,
+        3,
+        Link::RELIABLE,
+        |_| (),
+        |cluster| {
+            cluster.split_into(4);
+            cluster.settle();
+            assert!(back_up(cluster).unwrap().unwrap_err().to_string().contains("the nodes do not share"));
+            let before = cluster.view().groups;
+            let has_company = |id: &GroupId| before.values().filter(|it| it.leader == before[id].leader).count() == 2;
+            let busy = Vec::from_iter(before.keys().copied().filter(has_company));
+            let run = |periods: u32| {
+                for _ in 0..30 * periods {
+                    cluster
+                        .leaders()
+                        .iter()
+                        .filter(|(_, it)| busy.contains(&it.group))
+                        .for_each(|(_, it)| it.count_commands(5000));
+                    cluster.run_for(FAILOVER);
+                }
+                Vec::from_iter(
+                    busy.iter().map(|id| cluster.view().groups[id].clone()).map(|it| (it.leader.unwrap(), it.term)),
+                )
+            };
+            let parted = run(4);
+            assert_ne!(parted[0].0, parted[1].0);
+            assert_eq!(run(3), parted);
+        },
+    );
+}
