@@ -84,6 +84,7 @@ soak_seeds() {
     WALKS=20000 bash scripts/cargo.sh test corering-raft --lib random_walk
     CORERING_TEST_FAILOVERS=1000 bash scripts/cargo.sh test corering --test all --test anchor -- cluster_exactly_once
     CORERING_TEST_ROLE=follower bash scripts/cargo.sh test corering --test all --test anchor
+    bash scripts/cargo.sh test corering --test all --test anchor -- --ignored group_operations
     bash scripts/cargo.sh test corering-peers --test smoke -- --ignored
     while :; do
         first=$((RANDOM * 32768 + RANDOM))

@@ -20,7 +20,8 @@ pub fn require(what: &str, dir: &Path) -> Result<(), Failure> {
 }
 
 pub fn is_backup(dir: &Path) -> bool {
-    dir.join("image").is_file() && dir.join("tables").is_dir() && !dir.join(SUPERBLOCK_FILE).exists()
+    let is_of_groups = ["root", "00000"].iter().all(|group| dir.join(group).join("unfinished").is_dir());
+    (is_of_groups || dir.join("image").is_file() && dir.join("tables").is_dir()) && !dir.join(SUPERBLOCK_FILE).exists()
 }
 
 /// Fails if `dir`, which should be a database, is a backup.

@@ -42,7 +42,7 @@ groups:
       - alert: CoreringPreparedIsForgotten
         expr: corering_prepared_oldest_age_seconds > 60
         labels: { severity: warning }
-        annotations: { summary: "A prepared transaction has held its keys for a minute. TX.PREPARED lists it." }
+        annotations: { summary: "A prepared transaction has held its keys for a minute. See TX.PREPARED, and look for a group without a leader." }
       - alert: CoreringRunsOutOfFiles
         expr: process_open_fds{job="corering"} / process_max_fds > 0.8
         labels: { severity: warning }
@@ -68,6 +68,28 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "This node's clock is wrong. Fix it before a second one drifts." }
+  - name: corering-groups
+    rules:
+      - alert: CoreringGroupHasNoLeader
+        expr: corering_groups_leaderless > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations: { summary: "Some keys are unavailable. `corering cluster` names the group and the cause." }
+      - alert: CoreringGroupLacksReplicas
+        expr: corering_groups_under_replicated > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "A group has too few working voters. Start, remove or add a node." }
+      - alert: CoreringMoveIsStuck
+        expr: corering_groups_moving > 0 and changes(corering_groups_move_remaining_bytes[15m]) == 0
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "A move makes no progress. Read the log of the receiving node." }
+      - alert: CoreringCannotBalance
+        expr: corering_groups_short_of_space == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "A move or split waits for free space. `corering cluster` names the node." }
   - name: corering-queues
     rules:
       - alert: CoreringQueueLags

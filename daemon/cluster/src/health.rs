@@ -25,6 +25,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["removals"] = node.peers.removals().to_json();
     message["others"] = node.peers.others().iter().map(|(_, info)| info.to_json()).collect();
     message["refuses_writes"] = node.peers.access.service().is_some_and(|service| service.refuses_writes()).into();
+    message["makes_backups"] = node.makes_backups().into();
     message
 }
 
@@ -32,6 +33,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     let peers = &node.peers;
     peers.record_greeting(from, message);
     peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
+    peers.update_peer(from, |peer| peer.makes_backups = message["makes_backups"] == true);
     let seen = message["others"].as_array().into_iter().flatten().filter_map(NodeInfo::from_json);
     let known = peers.others();
     for seen in seen.filter(|seen| {

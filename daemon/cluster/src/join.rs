@@ -433,7 +433,7 @@ pub fn convert_to_standalone(dir: &NodeDir) -> Result<(), Failure> {
 }
 
 /// Runs `work` for the directory on a new thread that belongs to no shard.
-fn run_on_thread(
+pub(crate) fn run_on_thread(
     dir: &NodeDir,
     name: &str,
     work: impl FnOnce(Arc<dyn Host>, Rc<dyn Executor>) -> LocalFuture<'static, Result<(), Error>> + Send + 'static,

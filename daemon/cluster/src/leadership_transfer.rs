@@ -15,6 +15,7 @@ use super::node::Node;
 use super::node_info::is_drained;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+pub const ALREADY_THE_LEADER: &str = "that node is already the leader";
 
 /// Finishes the running commands. The engine runs no others in this term.
 pub type ReleaseClients = Box<dyn FnOnce() + Send>;
@@ -42,7 +43,7 @@ pub fn start_by_name(node: &Arc<Node>, name: &str) -> Result<(), String> {
     let status = node.group.status();
     let successor = members::find(&status, name)?;
     if successor.id == status.id {
-        return Err("that node is already the leader".to_owned());
+        return Err(ALREADY_THE_LEADER.to_owned());
     }
     if is_drained(successor) {
         return Err(format!("node {} is drained: run `corering cluster resume` first", successor.node));

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use corering_engine::raft::{LogId, LogIndex, Member, Members, RaftError, RaftGroup, RaftNode, RaftStatus, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
+use corering_groups::superseded_voters;
 
 use super::node::Node;
 use super::node_info::{NodeInfo, is_drained};
@@ -206,6 +207,21 @@ pub fn mark_unresponsive(status: &mut RaftStatus, node: NodeId) {
     }
 }
 
+/// Marks the former replica of each node that is being rebuilt as unresponsive. The node is reachable,
+/// and that replica may have responded a moment ago, but it will never vote again. Returns the warnings.
+pub fn discount_rebuilt_voters(status: &mut RaftStatus, transfers: &[TransferReport]) -> Vec<String> {
+    let is_gone = |member: &&Member| {
+        member.is_voter && transfers.iter().any(|transfer| transfer.number == member.node.0)
+            || superseded_voters(&status.members).any(|old| old.id == member.id)
+    };
+    let discount = |old: &Member| {
+        status.since_last_contact.retain(|(id, _)| *id != old.id);
+        status.since_last_contact.push((old.id, 2 * UNRESPONSIVE_AFTER));
+        format!("node {} is being rebuilt, and cannot vote yet", old.node)
+    };
+    status.members.iter().filter(is_gone).map(discount).collect()
+}
+
 /// Describes the quorum that an election needs.
 pub fn describe_quorum(status: &RaftStatus) -> String {
     let voters = status.members.iter().filter(|member| member.is_voter).count();
@@ -299,6 +315,15 @@ mod tests {
         let mut status = status(&[(1, true, 0), (2, true, 9), (3, true, 9)]);
         assert_eq!(report(&status, Vec::new()).advice, "1 of 3 voters can fail without loss of quorum");
         status.since_last_contact = vec![(ReplicaId(3), 2 * UNRESPONSIVE_AFTER)];
+        assert_eq!(report(&status, Vec::new()).advice, "a voter is unresponsive: writes stop if another one fails");
+    }
+
+    #[test]
+    fn the_former_replica_of_a_rebuilt_node_is_no_spare_voter() {
+        let mut status = status(&[(1, true, 0), (2, true, 9), (3, true, 9), (4, false, 9)]);
+        assert!(discount_rebuilt_voters(&mut status, &[]).is_empty());
+        status.members[3].node = NodeId(3);
+        assert_eq!(discount_rebuilt_voters(&mut status, &[]).len(), 1);
         assert_eq!(report(&status, Vec::new()).advice, "a voter is unresponsive: writes stop if another one fails");
     }
 

@@ -10,12 +10,13 @@ use corering_engine::raft::{RaftGroup as _, RaftStatus, Term};
 use corering_engine::runtime::peers::NodeId;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
+use corering_groups::GroupId;
 
 use super::access::Protection;
 use super::node::Node;
 use super::node_info::NodeInfo;
 use super::tls::Fingerprint;
-use super::{health, members};
+use super::{groups, health, members};
 
 const TICK: Duration = Duration::from_millis(100);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -76,6 +77,8 @@ struct ClusterMonitor {
     /// When the leader was lost, and whether that was logged.
     leaderless: Option<(Instant, bool)>,
     members: BTreeMap<NodeId, String>,
+    /// The same as `leaderless`, for each data group.
+    leaderless_groups: BTreeMap<GroupId, (Instant, bool)>,
 }
 
 /// Monitors the cluster until the process exits.
@@ -88,6 +91,7 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
         last_warning: None,
         leader: None,
         leaderless: None,
+        leaderless_groups: BTreeMap::new(),
         members: roles(&node.group.status()),
     };
     let run = move || {
@@ -97,6 +101,8 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
             monitor.log_members(&status);
             monitor.log_problems(&status);
             monitor.log_leader(&status);
+            monitor.log_groups();
+            groups::root_voters::improve(&monitor.node);
             thread::sleep(TICK);
         }
     };
@@ -197,6 +203,23 @@ impl ClusterMonitor {
                 self.last_warning = Some(Instant::now());
                 tracing::warn!("{text}");
             }
+        }
+    }
+
+    fn log_groups(&mut self) {
+        let health = self.node.groups.health(&self.node.groups.view(), &[]);
+        let mut before = std::mem::take(&mut self.leaderless_groups);
+        for group in health.iter().filter(|group| group.leader.is_none()) {
+            let id = GroupId::of(group.slots);
+            let (since, was_logged) = before.remove(&id).unwrap_or((Instant::now(), false));
+            let is_due = since.elapsed() > 5 * self.node.failover;
+            if is_due && !was_logged {
+                tracing::warn!(causes = %group.problems.join("; "), "group {id} has no leader");
+            }
+            self.leaderless_groups.insert(id, (since, is_due));
+        }
+        for (id, (since, _)) in before.into_iter().filter(|(_, (_, was_logged))| *was_logged) {
+            tracing::info!("group {id} has a leader again, after {} s", since.elapsed().as_secs());
         }
     }
 

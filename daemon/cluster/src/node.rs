@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
+use corering_engine::backup::{BackupReport, ClusterBackupOptions};
 use corering_engine::encryption::read_keyring;
 use corering_engine::format::keyring::Keyring;
 use corering_engine::pending::pending;
@@ -31,7 +32,7 @@ use corering_engine::runtime::{Executor, Host, TaskClass};
 use corering_engine::{Client, Error, Options};
 use corering_exec::exit;
 use corering_exec::exit::Failure;
-use corering_groups::{Ended, GroupId, Groups, LocalReplica};
+use corering_groups::{Ended, GroupId, Groups, LocalReplica, Task};
 use futures_lite::future;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -105,6 +106,7 @@ pub struct Node {
     /// For joining nodes, if the cluster is encrypted.
     pub(super) keyring: Option<Keyring>,
     is_removed: AtomicBool,
+    pub(super) has_served_backup: AtomicBool,
     /// Snapshots that this node is sending, with the number and the client address of each
     /// receiver.
     transfers: Mutex<Vec<(NodeId, String, Weak<SnapshotTransfer>)>>,
@@ -221,6 +223,7 @@ impl Node {
             control: own_control,
             keyring,
             is_removed: AtomicBool::new(false),
+            has_served_backup: AtomicBool::new(false),
             transfers: Mutex::default(),
             this: Weak::clone(this),
             machine,
@@ -380,7 +383,7 @@ impl Cluster for Node {
             let TransferProgress { bytes_done, bytes_total } = transfer.upgrade()?.progress();
             Some(TransferReport { number: node.0, address: address.clone(), bytes_done, bytes_total })
         };
-        let transfers = self.transfers.lock().iter().filter_map(running).collect();
+        let transfers: Vec<_> = self.transfers.lock().iter().filter_map(running).collect();
         let problems = monitor::problems(self, &status);
         let quarantine = self.group.quarantine_cause().map(|cause| {
             format!(
@@ -389,6 +392,7 @@ impl Cluster for Node {
         });
         let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::Unreachable);
         unreachable.clone().for_each(|(node, _)| members::mark_unresponsive(&mut status, *node));
+        let rebuilds = members::discount_rebuilt_voters(&mut status, &transfers);
         let incoming = self.group.incoming_voters();
         status.members.iter_mut().for_each(|member| member.is_voter &= !incoming.contains(&member.id));
         let mut report = members::report(&status, transfers);
@@ -402,13 +406,32 @@ impl Cluster for Node {
         }
         let is_upgrading = status.leader == Some(status.id) && self.group.feature_level() < FeatureLevel::RAFT_RS;
         let upgrade = is_upgrading.then(|| UPGRADE_IN_PROGRESS.to_owned());
-        ClusterReport {
+        report = ClusterReport {
             algorithm: self.group.algorithm(),
-            groups: groups::status::report(&self.groups),
             unreachable: unreachable.map(|(node, _)| node.0).collect(),
-            warnings: problems.into_values().chain(quarantine).chain(upgrade).collect(),
+            warnings: problems.into_values().chain(rebuilds).chain(quarantine).chain(upgrade).collect(),
             ..report
+        };
+        groups::status::add_groups(&mut report, &self.groups);
+        report
+    }
+
+    fn back_up_groups(&self, options: ClusterBackupOptions) -> Result<BackupReport, String> {
+        let dir = options.dir.clone();
+        let result = self.with_groups(async move |groups, executor| groups.back_up(options, executor).await);
+        match &result {
+            Ok(report) => tracing::info!(report.bytes, report.bytes_copied, "created a backup of all groups in {dir}"),
+            Err(error) => tracing::error!(%error, "the backup of all groups in {dir} failed"),
         }
+        result
+    }
+
+    fn maintain_groups(&self, task: Task) -> Result<(), String> {
+        self.with_groups(async move |groups, executor| groups.maintain_all(task, executor).await)
+    }
+
+    fn note_backup(&self) {
+        self.has_served_backup.store(true, Ordering::Relaxed);
     }
 
     fn invite(&self) -> String {

@@ -54,6 +54,7 @@ pub struct PeerState {
     /// Its users, passwords or TLS mode differ from this node's.
     pub has_other_users: bool,
     pub refuses_writes: bool,
+    pub makes_backups: bool,
     /// Why the last health check failed.
     pub unreachable: Option<String>,
 }

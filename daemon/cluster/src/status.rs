@@ -3,12 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use corering_engine::backup::{BackupReport, ClusterBackupOptions};
 use corering_engine::raft::{Algorithm, RaftStatus};
 use corering_engine::replication::ReplicaReads;
-use corering_groups::Groups;
+use corering_groups::{Groups, Task};
 
 use crate::catalog::Catalog;
-use crate::groups::status::GroupReport;
+use crate::groups::status::{GroupReport, GroupTotals};
 
 /// The client name of `corering cluster`. A follower serves such a connection itself instead of
 /// relaying it.
@@ -86,6 +87,7 @@ pub struct ClusterReport {
     pub warnings: Vec<String>,
     /// Empty until the cluster has grown.
     pub groups: Vec<GroupReport>,
+    pub totals: GroupTotals,
 }
 
 impl ClusterReport {
@@ -101,6 +103,11 @@ impl ClusterReport {
         self.voters().count() / 2 + 1
     }
 
+    /// At the leader: how many further voters of the root group can fail.
+    pub fn spare_voters(&self) -> usize {
+        self.voters().filter(|node| node.lag_entries.is_some()).count().saturating_sub(self.quorum())
+    }
+
     /// Whether clients should be sent to this node.
     pub fn is_up(&self, node: &NodeReport) -> bool {
         let knows_lag = self.leader().is_some_and(|leader| leader.id == self.own_id);
@@ -113,6 +120,11 @@ pub trait Cluster: Send + Sync {
     fn catalog(&self) -> &Arc<Catalog>;
     fn groups(&self) -> &Arc<Groups>;
     fn report(&self) -> ClusterReport;
+    /// These two act on all groups of a cluster that has grown, and block.
+    fn back_up_groups(&self, options: ClusterBackupOptions) -> Result<BackupReport, String>;
+    fn maintain_groups(&self, task: Task) -> Result<(), String>;
+    /// Records that an operator relies on `corering backup` at this node.
+    fn note_backup(&self);
     /// Creates an invitation for `--join`.
     fn invite(&self) -> String;
     /// The part of the report that is cheap to get.

@@ -13,6 +13,7 @@ use corering_exec::exit::Failure;
 use rustix::fs::Access;
 use serde_json::{Value, json};
 
+use crate::cli::args::{path, required_path_arg};
 use crate::cli::encryption;
 use crate::directories;
 use crate::server::backups;
@@ -22,10 +23,6 @@ use crate::timestamp::{format_timestamp, parse_timestamp};
 /// archive may still need.
 const HISTORY_BYTES: u64 = 1 << 40;
 
-fn dir_arg(name: &'static str, value: &'static str, help: &'static str) -> Arg {
-    Arg::new(name).value_name(value).required(true).value_parser(value_parser!(PathBuf)).help(help)
-}
-
 fn json_flag() -> Arg {
     Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print the result as JSON")
 }
@@ -33,8 +30,8 @@ fn json_flag() -> Arg {
 pub fn backup_command() -> Command {
     Command::new("backup")
         .about("Create a consistent backup of a running or closed database")
-        .arg(dir_arg("dir", "DIR", "Database directory"))
-        .arg(dir_arg("dest", "DEST", "Backup directory. It must be missing, empty, or hold an earlier backup of this database, which is replaced"))
+        .arg(required_path_arg("dir", "DIR", "Database directory"))
+        .arg(required_path_arg("dest", "DEST", "Backup directory. It must be missing, empty, or hold an earlier backup of this database, which is replaced"))
         .arg(
             Arg::new("replace")
                 .long("replace")
@@ -53,8 +50,8 @@ pub fn backup_command() -> Command {
 pub fn restore_command() -> Command {
     Command::new("restore")
         .about("Restore a database from a backup, optionally to a later point in time")
-        .arg(dir_arg("image", "IMAGE", "Backup directory; it is not modified"))
-        .arg(dir_arg("dir", "DIR", "Directory for the new database; must be missing or empty"))
+        .arg(required_path_arg("image", "IMAGE", "Backup directory; it is not modified"))
+        .arg(required_path_arg("dir", "DIR", "Directory for the new database; must be missing or empty"))
         .arg(
             Arg::new("log")
                 .long("log")
@@ -74,11 +71,6 @@ pub fn restore_command() -> Command {
         .after_help(
             "The restore fails if the log archive is damaged, belongs to another database, or does not reach TIME. The new database is independent: it can run alongside the old one, with any number of shards, and its fencing tokens are higher than all of the old one's.",
         )
-}
-
-/// clap has already checked that required paths are present.
-fn path(matches: &ArgMatches, name: &str) -> PathBuf {
-    matches.get_one::<PathBuf>(name).cloned().unwrap_or_default()
 }
 
 pub fn run_backup(matches: &ArgMatches) -> Result<(), Failure> {
@@ -108,6 +100,9 @@ pub fn run_backup(matches: &ArgMatches) -> Result<(), Failure> {
         warn(&format!(
             "keys from \"{first}\" to \"{last}\" were lost with a damaged block; they are missing from the backup too"
         ));
+    }
+    if let Some(count @ 1..) = report["lost_ranges"].as_u64() {
+        warn(&format!("{count} key ranges were lost with damaged blocks; `corering check` of the backup lists them"));
     }
     if matches.get_flag("json") {
         return exit::print(format_args!("{report}\n"));

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use corering_cluster::groups::commands::{HOLDS_REPLICAS, IN_PROGRESS};
+use corering_cluster::leadership_transfer::ALREADY_THE_LEADER;
 use corering_cluster::node_dir::NodeDir;
 use corering_cluster::operator::Refusal;
 use corering_cluster::status::ADMIN_CLIENT;
@@ -67,6 +68,7 @@ pub fn command() -> Command {
             Command::new("alone")
                 .about("Convert a stopped node's directory into a standalone database, keeping all of its data")
                 .arg(super::encryption::key_flag())
+                .arg(super::cluster_groups::group_flag())
                 .arg(Arg::new("dir").value_name("DIR").required(true).value_parser(value_parser!(PathBuf))),
         )
 }
@@ -102,6 +104,9 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
         Some(("alone", matches)) => {
             let dir = matches.get_one::<PathBuf>("dir").cloned().unwrap_or_default();
             let dir = NodeDir::new(dir, super::encryption::key(matches)?);
+            if let Some(names) = matches.get_many::<String>("group") {
+                return super::cluster_groups::recover(&dir, &Vec::from_iter(names.map(String::as_str)));
+            }
             let last = crate::cli::last_entry::LastEntry::read(&dir);
             join::convert_to_standalone(&dir)?;
             if let Ok(Some(last)) = last {
@@ -113,11 +118,11 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             ))
         }
         _ => {
-            let status = call(matches, &["CLUSTER", "STATUS"])?;
+            let status = super::cluster_groups::await_status(matches)?;
             exit::print(format_args!("{}", format_status_table(&status)))?;
             let down = "CLUSTERDOWN this node reaches no leader; the table shows its local view";
             if is_from_leader(&status) || leader(&status).is_some_and(|leader| !is_unreachable(&status, leader)) {
-                Ok(())
+                super::cluster_groups::check_leaders(&status)
             } else {
                 Err(Failure::usage(down))
             }
@@ -183,15 +188,22 @@ fn await_restart(matches: &ArgMatches) {
 fn transfer_leadership(matches: &ArgMatches) -> Result<(), Failure> {
     let name = node_name(matches);
     let status = || call(matches, &["CLUSTER", "STATUS"]).ok();
+    let is_grown = status().is_some_and(|status| !items(&status, "groups").is_empty());
+    let scope = if is_grown { " of the root group; the balancer places the other leaders" } else { "" };
     let before = status().and_then(|status| leader(&status).map(text));
-    call(matches, &["CLUSTER", "LEAD", name])?;
+    match call(matches, &["CLUSTER", "LEAD", name]) {
+        Err(failure) if failure.message.ends_with(ALREADY_THE_LEADER) => {
+            return exit::print(format_args!("node {name} is already the leader{scope}\n"));
+        }
+        started => started?,
+    };
     let Some(before) = before else { return exit::print(format_args!("node {name} is taking over as leader\n")) };
     let deadline = Instant::now() + RETRY_TIMEOUT;
     while Instant::now() < deadline {
         std::thread::sleep(RETRY_DELAY);
         let now = status().filter(is_from_leader).and_then(|status| leader(&status).map(text));
         if let Some(number) = now.filter(|number| *number != before) {
-            return exit::print(format_args!("node {number} is now the leader\n"));
+            return exit::print(format_args!("node {number} is now the leader{scope}\n"));
         }
     }
     Err(Failure::usage(format!("node {name} has not taken over within {RETRY_TIMEOUT:?}; see `corering cluster`")))

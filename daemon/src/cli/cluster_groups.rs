@@ -1,36 +1,59 @@
 //! The subcommands of `corering cluster` for several groups (docs/groups.md).
 
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
-use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Command};
+use corering_cluster::groups::recovery;
+use corering_cluster::node_dir::NodeDir;
 use corering_exec::exit::{self, Failure};
 use corering_resp::Value;
 use serde_json::json;
 
+use super::args::required_path_arg;
 use super::cluster::{call, field, items, request_with_retry, text};
+
+/// A split or a leadership transfer leaves a group without a leader for less than this.
+const LEADER_WAIT: Duration = Duration::from_secs(3);
+
+fn switch(name: &'static str, help: &'static str) -> Arg {
+    Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
+}
+
+/// For `corering cluster alone`.
+pub fn group_flag() -> Arg {
+    let help = "With several groups: instead make this node the only voter of groups that have lost their quorum; numbers, `root` or `all`";
+    Arg::new("group").long("group").value_name("GROUP").action(ArgAction::Append).value_delimiter(',').help(help)
+}
 
 pub fn commands() -> [Command; 4] {
     [
         Command::new("grow")
-            .about("Partition the data into groups that are spread over the nodes; this cannot be undone"),
+            .about("Partition the data into groups that are spread over the nodes; this cannot be undone")
+            .arg(switch("shared-backups", "Confirm that backups go to a directory that all nodes share")),
         Command::new("split").about("Halve a group's range of slots").arg(
             Arg::new("group").value_name("GROUP").required(true).help("Group number, as shown by `corering cluster`"),
         ),
-        Command::new("balance").about("Wait until replicas and leaders are spread evenly, and show the progress").arg(
-            Arg::new("dry").long("dry").action(ArgAction::SetTrue).help("Only list the running and the planned steps"),
-        ),
-        Command::new("backup").about("Back up all groups as of one moment").arg(
-            Arg::new("dir")
-                .value_name("DIR")
-                .required(true)
-                .value_parser(value_parser!(PathBuf))
-                .help("A new directory, by its absolute path on the nodes; usually on a shared file system"),
-        ),
+        Command::new("balance")
+            .about("Wait until replicas and leaders are spread evenly, and show the progress")
+            .arg(switch("dry", "Only list the running and the planned steps")),
+        Command::new("backup")
+            .about("Back up all groups as of one moment")
+            .arg(required_path_arg(
+                "dir",
+                "DIR",
+                "A directory that all nodes share, by its absolute path; an earlier backup is replaced",
+            ))
+            .arg(switch("per-node", "DIR is not shared: leave a part of the backup on each node"))
+            .arg(switch("replace", "Replace the backup in DIR even if it is of another database")),
     ]
 }
 
 pub fn run(name: &str, matches: &ArgMatches) -> Result<(), Failure> {
     let mut request = json!({ "do": name });
+    for flag in ["dry", "shared-backups", "per-node", "replace"] {
+        request[flag] = matches!(matches.try_get_one(flag), Ok(Some(true))).into();
+    }
     match name {
         "split" => {
             let (status, wanted) = (call(matches, &["CLUSTER", "STATUS"])?, matches.get_one::<String>("group"));
@@ -40,7 +63,6 @@ pub fn run(name: &str, matches: &ArgMatches) -> Result<(), Failure> {
             })?;
             request["slots"] = text(field(group, "slots")).into();
         }
-        "balance" => request["dry"] = matches.get_flag("dry").into(),
         "backup" => {
             let dir = matches.get_one::<PathBuf>("dir").filter(|dir| dir.is_absolute()).and_then(|dir| dir.to_str());
             request["dir"] = dir.ok_or_else(|| Failure::usage("DIR must be an absolute path in UTF-8"))?.into();
@@ -48,6 +70,36 @@ pub fn run(name: &str, matches: &ArgMatches) -> Result<(), Failure> {
         _ => {}
     }
     exit::print(format_args!("{}\n", request_with_retry(matches, &request)?))
+}
+
+pub fn recover(dir: &NodeDir, names: &[&str]) -> Result<(), Failure> {
+    let groups = Vec::from_iter(recovery::recover(dir, names)?.iter().map(ToString::to_string)).join(", ");
+    exit::print(format_args!(
+        "This node is now the only voter of the groups {groups}. Writes that it had not received are lost.\n\
+         Start it, run `corering cluster remove` for each lost node, and never start those again.\n"
+    ))
+}
+
+/// Returns the status once all groups have a leader, or after a moment.
+pub fn await_status(matches: &ArgMatches) -> Result<Value, Failure> {
+    let started = Instant::now();
+    loop {
+        let status = call(matches, &["CLUSTER", "STATUS"])?;
+        if check_leaders(&status).is_ok() || started.elapsed() > LEADER_WAIT {
+            return Ok(status);
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+pub fn check_leaders(status: &Value) -> Result<(), Failure> {
+    let down = items(status, "groups").iter().filter(|group| *field(group, "leader") == Value::Null);
+    let down = Vec::from_iter(down.map(|group| text(field(group, "group")))).join(", ");
+    if down.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::usage(format!("CLUSTERDOWN these groups have no leader: {down}")))
+    }
 }
 
 pub fn format_table(groups: &[Value]) -> String {

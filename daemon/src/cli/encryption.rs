@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use clap::{Arg, ArgGroup, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgGroup, ArgMatches, Command};
 use corering_cluster::identity::{hex, random_bytes};
 use corering_cluster::node_dir::NodeDir;
 use corering_engine::encryption::{EncryptionKey, rotate_key};
@@ -13,15 +13,12 @@ use corering_engine::salvage::{ConversionKeys, convert};
 use corering_exec::config::key_file;
 use corering_exec::exit::{self, Failure};
 
+use crate::cli::args::{path, path_arg, required_path_arg};
 use crate::directories;
 
 const KEY: &str = "encryption-key-file";
 const OLD_KEY: &str = "old-key-file";
 const NEW_KEY: &str = "new-key-file";
-
-fn path_arg(name: &'static str, value: &'static str, help: &'static str) -> Arg {
-    Arg::new(name).value_name(value).value_parser(value_parser!(PathBuf)).help(help)
-}
 
 fn file_flag(name: &'static str, help: &'static str) -> Arg {
     path_arg(name, "FILE", help).long(name)
@@ -43,16 +40,16 @@ pub fn key(matches: &ArgMatches) -> Result<Option<EncryptionKey>, Failure> {
 pub fn command() -> Command {
     let generate = Command::new("generate")
         .about("Write a new random key to a file that only its owner can read")
-        .arg(path_arg("file", "FILE", "The key file; must not exist").required(true));
+        .arg(required_path_arg("file", "FILE", "The key file; must not exist"));
     let rotate = Command::new("rotate")
         .about("Replace the key of a closed database or a backup, without rewriting its data")
-        .arg(path_arg("dir", "DIR", "Database or backup directory").required(true))
+        .arg(required_path_arg("dir", "DIR", "Database or backup directory"))
         .arg(file_flag(OLD_KEY, "The current key").required(true))
         .arg(file_flag(NEW_KEY, "The key from now on").required(true));
     let convert = Command::new("convert")
         .about("Encrypt, decrypt or re-encrypt a closed database by copying it")
-        .arg(path_arg("dir", "DIR", "Database directory").required(true))
-        .arg(path_arg("new", "NEW", "Directory for the copy; must be missing or empty").required(true))
+        .arg(required_path_arg("dir", "DIR", "Database directory"))
+        .arg(required_path_arg("new", "NEW", "Directory for the copy; must be missing or empty"))
         .arg(file_flag(OLD_KEY, "The key of DIR, if it is encrypted"))
         .arg(file_flag(NEW_KEY, "The key of NEW; without it, NEW is not encrypted"))
         .group(ArgGroup::new("keys").args([OLD_KEY, NEW_KEY]).multiple(true).required(true));
@@ -70,11 +67,6 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
         Some(("convert", matches)) => run_convert(matches),
         _ => Err(Failure::usage("no such command")),
     }
-}
-
-/// clap has already checked that required paths are present.
-fn path(matches: &ArgMatches, name: &str) -> PathBuf {
-    matches.get_one::<PathBuf>(name).cloned().unwrap_or_default()
 }
 
 fn run_generate(path: &Path) -> Result<(), Failure> {

@@ -4,6 +4,7 @@ use std::fmt;
 
 use corering_cluster::node_dir::NodeDir;
 use corering_engine::replication::last_entry;
+use corering_engine::runtime::Host;
 use corering_engine::{Error, replication as copy};
 use serde_json::{Value, json};
 
@@ -14,7 +15,11 @@ pub struct LastEntry(copy::LastEntry);
 impl LastEntry {
     /// `None` if the directory does not belong to a cluster node.
     pub fn read(dir: &NodeDir) -> Result<Option<LastEntry>, Error> {
-        Ok(last_entry(&dir.host()?.fs())?.map(LastEntry))
+        LastEntry::of_replica(&*dir.host()?)
+    }
+
+    pub fn of_replica(host: &dyn Host) -> Result<Option<LastEntry>, Error> {
+        Ok(last_entry(&host.fs())?.map(LastEntry))
     }
 
     pub fn to_json(&self) -> Value {

@@ -1,5 +1,6 @@
 //! The command line. The flags of `serve` are generated from the table of settings.
 
+mod args;
 pub mod backup;
 pub mod bench;
 pub mod cache;

@@ -2,18 +2,24 @@
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use corering_cluster::groups::recovery::stored_replicas;
 use corering_cluster::node_dir::NodeDir;
 use corering_engine::Error;
 use corering_engine::check::{self, CheckReport, OfflineStat};
+use corering_engine::replication::stored_slots;
+use corering_engine::runtime::Host;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
+use corering_groups::GroupId;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
 use crate::cli::encryption;
+use crate::cli::last_entry::LastEntry;
 use crate::cli::live;
 use crate::directories;
 
@@ -84,14 +90,32 @@ pub fn run_stat(matches: &ArgMatches) -> Result<(), Failure> {
     }
     let key = encryption::key(matches)?;
     let stat = check::stat_with_key(&dir, key.as_ref()).map_err(with_locked_hint)?;
-    let last = crate::cli::last_entry::LastEntry::read(&NodeDir::new(dir, key))?;
+    let dir = NodeDir::new(dir, key);
+    let (last, (group_lines, groups)) = (LastEntry::read(&dir)?, stat_groups(&dir)?);
     if matches.get_flag("json") {
         let mut json = stat_json(&stat);
         json["last_entry"] = last.map_or(Value::Null, |last| last.to_json());
+        if !groups.is_empty() {
+            json["groups"] = groups.into();
+        }
         exit::print(format_args!("{json}\n"))
     } else {
-        exit::print(format_args!("{stat}\n{}", last.map_or_else(String::new, |last| format!("{last}\n"))))
+        exit::print(format_args!("{stat}\n{}{group_lines}", last.map_or_else(String::new, |last| format!("{last}\n"))))
     }
+}
+
+/// Describes a node's replicas of data groups, as text and as JSON.
+fn stat_groups(dir: &NodeDir) -> Result<(String, Vec<Value>), Error> {
+    let describe = |(group, host): (GroupId, Arc<dyn Host>)| {
+        let (last, slots) = (LastEntry::of_replica(&*host)?, stored_slots(&host.fs())?.map(|slots| slots.to_string()));
+        let stat = futures_lite::future::block_on(check::stat_on(host))?;
+        let (bytes, slots) =
+            (stat.shards.iter().map(|shard| shard.table_bytes).sum::<u64>(), slots.unwrap_or_default());
+        let json = json!({ "group": group.0, "slots": slots, "table_bytes": bytes, "last_entry": last.as_ref().map(LastEntry::to_json) });
+        let last = last.map(|last| format!("; {last}")).unwrap_or_default();
+        Ok((format!("group {group}: slots {slots}, {bytes} bytes of tables{last}\n"), json))
+    };
+    stored_replicas(dir)?.into_iter().map(describe).collect()
 }
 
 /// Converts an error. Files that are in use cannot be checked, so a lock error gets a hint about

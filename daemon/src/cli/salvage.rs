@@ -1,33 +1,27 @@
 //! `corering salvage`: copies the intact data of a damaged database into a new one.
 
-use std::path::PathBuf;
-
-use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 use corering_engine::salvage::{Loss, SalvageReport, salvage_with_key};
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 use serde_json::{Value, json};
 
+use crate::cli::args::{path, required_path_arg};
 use crate::cli::encryption;
 use crate::directories;
 
 pub fn command() -> Command {
-    let dir = |name: &'static str, value: &'static str, help: &'static str| {
-        Arg::new(name).value_name(value).required(true).value_parser(value_parser!(PathBuf)).help(help)
-    };
     Command::new("salvage")
         .about("Copy the intact data of a damaged, closed database or backup into a new database, and list what is lost")
-        .arg(dir("dir", "DIR", "Directory of the damaged database or backup; it is not modified"))
-        .arg(dir("new", "NEW", "Directory for the new database; must be missing or empty"))
+        .arg(required_path_arg("dir", "DIR", "Directory of the damaged database or backup; it is not modified"))
+        .arg(required_path_arg("new", "NEW", "Directory for the new database; must be missing or empty"))
         .arg(encryption::key_flag())
         .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print the result as JSON"))
         .after_help("The exit status is 0 if all data was intact, and 2 if some was lost; each loss is listed. The new database is usable in both cases.")
 }
 
 pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
-    // clap has already checked that both are present.
-    let path = |name: &str| matches.get_one::<PathBuf>(name).cloned().unwrap_or_default();
-    let (dir, new) = (path("dir"), path("new"));
+    let (dir, new) = (path(matches, "dir"), path(matches, "new"));
     directories::require("the directory", &dir)?;
     directories::refuse_inside_backup(&new)?;
     let report = salvage_with_key(&dir, &new, encryption::key(matches)?.as_ref(), &mut |_| {})?;

@@ -7,28 +7,25 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 use corering_exec::config::{self, SETTINGS, Settings};
 use corering_exec::exit::{self, Failure};
 use corering_rdb::aof::parse_manifest;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 
+use crate::cli::args::{path, path_arg};
 use crate::server::files::{self, Import};
 
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 /// How often progress is printed without a terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-fn path_arg(name: &'static str, help: &'static str) -> Arg {
-    Arg::new(name).value_name("FILE").value_parser(value_parser!(PathBuf)).help(help)
-}
-
 /// Adds the flags of `serve` that open a database, and those in `more`.
 fn with_settings(command: Command, more: &[&str]) -> Command {
     let is_wanted =
         |name: &str| ["dir", "memory"].contains(&name) || name.starts_with("encryption") || more.contains(&name);
     command
-        .arg(path_arg("config", "Read settings from this file, as `serve` does").long("config"))
+        .arg(path_arg("config", "FILE", "Read settings from this file, as `serve` does").long("config"))
         .args(SETTINGS.iter().filter(|setting| is_wanted(setting.name)).map(super::flag))
 }
 
@@ -37,7 +34,7 @@ pub fn import_command() -> Command {
     let command = Command::new("import")
         .about("Load RDB or append-only files of Redis or Valkey into a new or empty database")
         .after_help("No server may have the database open. After an error, nothing is imported.")
-        .arg(path_arg("file", help).required(true).num_args(1..))
+        .arg(path_arg("file", "FILE", help).required(true).num_args(1..))
         .arg(
             Arg::new("skip-unsupported")
                 .long("skip-unsupported")
@@ -51,7 +48,7 @@ pub fn export_command() -> Command {
     let command = Command::new("export")
         .about("Write the keys and functions of a closed database as an RDB file for Redis or Valkey")
         .after_help("For a running server or a cluster, use `redis-cli --rdb FILE`.")
-        .arg(path_arg("file", "The new RDB file; - for standard output").required(true));
+        .arg(path_arg("file", "FILE", "The new RDB file; - for standard output").required(true));
     with_settings(command, &["export-for"])
 }
 
@@ -146,7 +143,7 @@ pub fn run_import(matches: &ArgMatches) -> Result<(), Failure> {
 
 pub fn run_export(matches: &ArgMatches) -> Result<(), Failure> {
     let settings = load_settings(matches)?;
-    let path = &matches.get_one::<PathBuf>("file").cloned().unwrap_or_default();
+    let path = &path(matches, "file");
     let failed = |error| file_error(exit::DISK, path, error);
     if path.as_os_str() == "-" {
         return files::export(&settings, &mut io::stdout()).and_then(|_| io::stdout().flush().map_err(failed));

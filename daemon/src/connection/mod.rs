@@ -13,6 +13,7 @@ pub mod migrations;
 pub mod monitors;
 pub mod multi;
 pub mod names;
+mod node_stats;
 pub mod pauses;
 pub mod pubsub;
 pub mod registry;

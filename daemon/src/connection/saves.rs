@@ -1,13 +1,17 @@
 //! Checkpoints, backups and compactions that clients request. They run one at a time, off the shard
 //! threads.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use corering_engine::Engine;
+use corering_cluster::status::Cluster;
+use corering_engine::backup::ClusterBackupOptions;
+use corering_groups::Task;
 use futures_channel::oneshot;
 use parking_lot::Mutex;
+
+use super::shared::Shared;
 
 /// The kind of save.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -64,8 +68,8 @@ impl Saves {
         *self.0.lock()
     }
 
-    /// Starts a save. With `backup_dir`, a checkpoint makes a backup there instead.
-    pub fn start(self: &Arc<Saves>, engine: &Engine, what: SaveKind, backup_dir: Option<PathBuf>) -> SaveStart {
+    /// Starts a save. With `save-to`, a checkpoint makes a backup there instead.
+    pub fn start(self: &Arc<Saves>, shared: &Shared, what: SaveKind) -> SaveStart {
         {
             let mut status = self.0.lock();
             if status.running.is_some() {
@@ -74,14 +78,17 @@ impl Saves {
             status.running = Some(what);
         }
         let (done, receiver) = oneshot::channel();
-        let (saves, engine) = (Arc::clone(self), engine.clone());
+        let (saves, engine) = (Arc::clone(self), shared.engine.clone());
+        let (cluster, backup_dir) = (shared.grown_cluster().cloned(), shared.services.settings().save_to.clone());
         let writes = engine.stats().sum(|shard| shard.counters.writes);
         let thread = std::thread::Builder::new().name("corering-save".to_owned()).spawn(move || {
-            let result = match (what, backup_dir) {
+            let result = match (what, backup_dir.as_ref().filter(|_| cluster.is_none())) {
                 (SaveKind::Checkpoint, Some(dest)) => engine.backup(dest).map(drop),
                 (SaveKind::Checkpoint, None) => engine.checkpoint(),
                 (SaveKind::Compaction, _) => engine.compact(),
             };
+            let of_groups = |()| cluster.map_or(Ok(()), |cluster| save_groups(&*cluster, what, backup_dir.as_deref()));
+            let result = result.map_err(|error| error.to_string()).and_then(of_groups);
             saves.finish(what, result.is_ok().then_some(writes));
             if let Err(error) = &result {
                 tracing::error!(error.message = %error, ?what, "a save failed");
@@ -110,6 +117,25 @@ impl Saves {
         }
         status.running = None;
     }
+}
+
+fn save_groups(cluster: &dyn Cluster, what: SaveKind, backup_dir: Option<&Path>) -> Result<(), String> {
+    match (what, backup_dir) {
+        (SaveKind::Checkpoint, Some(dest)) => {
+            // The backup reports any failure that matters. It needs no flush, so it works on full disks.
+            let _ = cluster.maintain_groups(Task::Flush);
+            cluster.back_up_groups(shared_backup(dest)?).map(drop)
+        }
+        (SaveKind::Checkpoint, None) => cluster.maintain_groups(Task::Flush),
+        (SaveKind::Compaction, _) => cluster.maintain_groups(Task::Compact),
+    }
+}
+
+/// The options for a backup of several groups into a directory that all nodes share.
+pub fn shared_backup(dest: &Path) -> Result<ClusterBackupOptions, String> {
+    let dir = std::path::absolute(dest).ok().and_then(|dir| dir.into_os_string().into_string().ok());
+    let dir = dir.ok_or("the backup directory of several groups needs a path in UTF-8")?;
+    Ok(ClusterBackupOptions { dir, ..ClusterBackupOptions::default() })
 }
 
 fn unix_s() -> u64 {

@@ -321,12 +321,12 @@ impl Session {
     }
 
     pub fn engine_stats(&self) -> corering_engine::Stats {
-        self.server.shared.engine.stats()
+        self.server.shared.node_stats()
     }
 
     pub fn start_save(&self, what: SaveKind) -> SaveStart {
         let shared = &self.server.shared;
-        shared.saves.start(&shared.engine, what, shared.services.settings().save_to.clone())
+        shared.saves.start(shared, what)
     }
 
     pub fn save_status(&self) -> SaveStatus {

@@ -14,14 +14,16 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use corering_engine::backup::{Backup, LostRange};
+use corering_cluster::status::Cluster;
+use corering_engine::backup::{Backup, BackupReport, ClusterBackupOptions, LostRange};
 use corering_engine::layout::CONTROL_FILE;
 use corering_engine::{BackupOptions, Engine};
-use corering_exec::exit::Failure;
+use corering_exec::exit::{self, Failure};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::command::transfer::loader::is_incomplete;
+use crate::connection::saves::shared_backup;
 
 /// The maximum length of a path.
 const PATH_LEN_MAX: u64 = 4096;
@@ -46,13 +48,13 @@ pub struct BackupServer {
 
 /// Starts serving backup requests. This process owns the directory, so an existing socket was left
 /// by a killed process.
-pub fn serve(dir: &Path, engine: &Engine) -> io::Result<BackupServer> {
+pub fn serve(dir: &Path, engine: &Engine, cluster: Option<Arc<dyn Cluster>>) -> io::Result<BackupServer> {
     let engine = engine.clone();
-    serve_from(dir, Arc::new(move || Ok(engine.clone())))
+    serve_from(dir, Arc::new(move || Ok(engine.clone())), cluster)
 }
 
 /// Like [`serve`], for an engine that is chosen at each request.
-pub fn serve_from(dir: &Path, source: BackupSource) -> io::Result<BackupServer> {
+pub fn serve_from(dir: &Path, source: BackupSource, cluster: Option<Arc<dyn Cluster>>) -> io::Result<BackupServer> {
     let dir = File::open(dir)?;
     let path = socket_path(&dir);
     match std::fs::remove_file(&path) {
@@ -66,7 +68,7 @@ pub fn serve_from(dir: &Path, source: BackupSource) -> io::Result<BackupServer> 
     let accept_loop = move || {
         for client in listener.incoming() {
             let Some(source) = thread_source.lock().clone() else { return };
-            if let Err(error) = client.and_then(|client| handle_request(client, &source)) {
+            if let Err(error) = client.and_then(|client| handle_request(client, &source, cluster.as_deref())) {
                 tracing::warn!(error.message = %error, "backup request aborted");
                 // The process may be out of file descriptors.
                 std::thread::sleep(std::time::Duration::from_millis(100));
@@ -88,17 +90,31 @@ impl BackupServer {
     }
 }
 
-fn handle_request(mut client: UnixStream, source: &BackupSource) -> io::Result<()> {
+fn handle_request(mut client: UnixStream, source: &BackupSource, cluster: Option<&dyn Cluster>) -> io::Result<()> {
     let mut path = Vec::new();
     (&mut client).take(REPLACE.len() as u64 + PATH_LEN_MAX).read_to_end(&mut path)?;
     let mut options = BackupOptions::default();
     options.replace_other = path.starts_with(REPLACE);
     let dest = Path::new(OsStr::from_bytes(path.strip_prefix(REPLACE).unwrap_or(&path)));
-    let reply = match source().and_then(|engine| create_backup(&engine, dest, options)) {
-        Ok(backup) => json!({ "report": as_json(&backup) }),
+    cluster.inspect(|cluster| cluster.note_backup());
+    let report = match cluster.filter(|cluster| cluster.groups().is_grown()) {
+        Some(cluster) => back_up_groups(cluster, dest, options),
+        None => source().and_then(|engine| create_backup(&engine, dest, options)).map(|backup| as_json(&backup)),
+    };
+    let reply = match report {
+        Ok(report) => json!({ "report": report }),
         Err(Failure { status, message }) => json!({ "status": status, "error": message }),
     };
     client.write_all(reply.to_string().as_bytes())
+}
+
+fn back_up_groups(cluster: &dyn Cluster, dest: &Path, options: BackupOptions) -> Result<Value, Failure> {
+    let options =
+        ClusterBackupOptions { replace_other: options.replace_other, ..shared_backup(dest).map_err(Failure::usage)? };
+    let report = cluster.back_up_groups(options).map_err(|reason| Failure::new(exit::DISK, reason))?;
+    let mut json = report_as_json(&report, &[]);
+    json["lost_ranges"] = report.lost_ranges.into();
+    Ok(json)
 }
 
 /// Creates a backup and logs it.
@@ -146,6 +162,10 @@ pub fn request_backup(dir: &Path, dest: &Path, options: BackupOptions) -> io::Re
 }
 
 pub fn as_json(Backup { report, lost, .. }: &Backup) -> Value {
+    report_as_json(report, lost)
+}
+
+fn report_as_json(report: &BackupReport, lost: &[LostRange]) -> Value {
     let range = |LostRange { first: (_, first), last: (_, last) }: &LostRange| json!({ "first": first.escape_ascii().to_string(), "last": last.escape_ascii().to_string() });
     json!({
         "commit": report.at.0,

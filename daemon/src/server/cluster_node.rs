@@ -233,6 +233,9 @@ impl NodeLoop<'_> {
                 Ok(ControlEvent::EngineFailed(_) | ControlEvent::LostLeadership) => {}
                 Err(_) => {
                     self.threads.shared.stats.sample(Instant::now());
+                    if self.node.groups.is_grown() {
+                        super::service::log_write_rejections(&self.threads.shared, Instant::now());
+                    }
                     self.program.levels.report_ended_repeats();
                 }
             }
@@ -293,8 +296,8 @@ impl NodeLoop<'_> {
 
     /// Lets the replica follow again, after the former leader's engine was closed.
     fn finish_step_down(&self) -> Result<bool, Failure> {
-        // Discard the remaining events of that engine, but keep stop requests.
-        let is_stop = |event: &ControlEvent| matches!(event, ControlEvent::Stop { .. });
+        // Discard the remaining events of that engine, but keep stop requests and failures of replicas.
+        let is_stop = |event: &ControlEvent| matches!(event, ControlEvent::Stop { .. } | ControlEvent::NodeFailed(_));
         let stop_events: Vec<ControlEvent> = self.program.events.try_iter().filter(is_stop).collect();
         stop_events.into_iter().for_each(|event| self.program.control.send(event));
         self.node.notify_engine_closed();

@@ -5,9 +5,11 @@
 
 mod backups;
 mod caches;
+mod groups;
 mod http;
 mod prepared;
 mod services;
+mod sums;
 
 use std::fmt::{Display, Write as _};
 use std::net::TcpListener;
@@ -19,8 +21,8 @@ use corering_cluster::chaos::{Chaos, FaultKind};
 use corering_cluster::node::Node;
 use corering_cluster::status::{Cluster as _, ClusterReport, NodeRole};
 use corering_cluster::transfer::SnapshotTransfer;
-use corering_engine::ShardStats;
 use corering_engine::shard::stages::Stage;
+use corering_engine::{Engine, ShardStats};
 use parking_lot::Mutex;
 
 use crate::connection::shared::Shared;
@@ -57,6 +59,7 @@ struct MetricSources {
     node: Option<(Weak<Node>, PathBuf)>,
     /// The snapshot that this node is receiving.
     transfer: Weak<SnapshotTransfer>,
+    sums: Arc<Mutex<sums::Sums>>,
 }
 
 /// A handle for switching the sources of the metrics.
@@ -142,10 +145,15 @@ fn render(sources: &MetricSources) -> Option<String> {
         write_server(&shared, &mut text);
         write_commands(&shared, &mut text);
     }
-    if let Some(shared) = server {
+    let grown = sources.clients.upgrade().filter(|shared| shared.grown_cluster().is_some());
+    if let Some(shared) = &grown {
+        write_process(&shared.services.settings().dir, &mut text);
+        groups::write_engines(shared, &mut sources.sums.lock(), &mut text);
+    } else if let Some(shared) = server {
         services::write(&shared.engine.client().ignoring_intents(), &mut text);
         write_process(&shared.services.settings().dir, &mut text);
-        write_engine(&shared, &mut text);
+        write_refusal(shared.stats.refuses_writes(), &mut text);
+        write_engine(&shared.engine, &mut text);
         prepared::write(&shared.engine.client(), &mut text);
         caches::write(&shared.engine.client(), &mut text);
     } else {
@@ -153,7 +161,7 @@ fn render(sources: &MetricSources) -> Option<String> {
     }
     if let Some((node, _)) = &sources.node {
         let (node, transfer) = (node.upgrade(), sources.transfer.upgrade());
-        let follower = node.as_deref().filter(|_| !is_serving);
+        let follower = node.as_deref().filter(|_| !is_serving && grown.is_none());
         for (name, help, value) in super::node_metrics::gauges(follower, transfer.as_deref()) {
             text.single(name, GAUGE, help, value);
         }
@@ -194,11 +202,12 @@ fn write_cluster(report: &ClusterReport, text: &mut Exposition) {
     text.single("corering_cluster_nodes", GAUGE, "Number of cluster members.", report.nodes.len());
     text.single("corering_cluster_voters", GAUGE, "Number of voters, including the leader.", voters().count());
     text.single("corering_cluster_agreed_entry", GAUGE, "Raft commit index known to this node.", report.commit_index);
+    groups::write_totals(report, text);
     // Only the leader has contact with all nodes.
     if !is_leader {
         return;
     }
-    let spare = voters().filter(|node| node.lag_entries.is_some()).count().saturating_sub(voters().count() / 2 + 1);
+    let spare = report.spare_voters().min(report.totals.spare_voters.unwrap_or(usize::MAX));
     text.single(
         "corering_cluster_spare_voters",
         GAUGE,
@@ -310,10 +319,13 @@ fn write_process(dir: &Path, text: &mut Exposition) {
     }
 }
 
-fn write_engine(shared: &Shared, text: &mut Exposition) {
-    let refuses = u8::from(shared.stats.refuses_writes());
+fn write_refusal(refuses: bool, text: &mut Exposition) {
+    let refuses = u8::from(refuses);
     text.single("corering_refuses_writes", GAUGE, "1 while writes are rejected because the disk is full.", refuses);
-    let stats = shared.engine.stats();
+}
+
+fn write_engine(engine: &Engine, text: &mut Exposition) {
+    let (stats, client) = (engine.stats(), engine.client());
     let shards = &stats.shards;
     type Row = (&'static str, &'static str, &'static str, fn(&ShardStats) -> u64);
     let rows: [Row; 15] = [
@@ -338,9 +350,14 @@ fn write_engine(shared: &Shared, text: &mut Exposition) {
     for (name, kind, help, value_of) in rows {
         text.per_shard(shards, name, kind, help, value_of);
     }
-    backups::write(&stats.backups, text);
+    if client.slots().is_none() {
+        backups::write(&stats.backups, text);
+    }
     let counts = stats.lock_counts();
-    text.single("corering_lock_sessions", GAUGE, "Live lock sessions.", shared.engine.client().session_count());
+    // A data group's sessions are guests from the root group.
+    if client.slots().is_none_or(|slots| slots.is_empty()) {
+        text.single("corering_lock_sessions", GAUGE, "Live lock sessions.", client.session_count());
+    }
     text.single("corering_locks_held", GAUGE, "Lock grants currently held.", stats.sum(|shard| shard.lock_holds));
     text.single("corering_lock_waiters", GAUGE, "Requests waiting for a lock.", stats.sum(|shard| shard.lock_waiters));
     text.family("corering_lock_outcomes_total", COUNTER, "Lock requests, held locks and guarded writes, by outcome.");

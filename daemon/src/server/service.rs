@@ -81,7 +81,7 @@ impl Service {
     ) -> Result<Service, Failure> {
         let engine = shared.engine.clone();
         Service::prepare(program, &shared).map_err(|failure| close_after(&engine, failure))?;
-        let backups = backups::serve(&program.settings.dir, &engine).inspect_err(
+        let backups = backups::serve(&program.settings.dir, &engine, shared.cluster.clone()).inspect_err(
             |error| tracing::warn!(error.message = %error, "`corering backup` cannot connect to this server"),
         );
         Ok(Service { shared, threads, engine, backups: backups.ok() })
@@ -206,17 +206,19 @@ fn start_shards(shared: &Arc<Shared>, threads: &Arc<ServingThreads>, sockets: So
 }
 
 /// Logs when writes start to be rejected for lack of disk space, and when that ends.
-fn log_write_rejections(shared: &Shared, now: Instant) {
+pub fn log_write_rejections(shared: &Shared, now: Instant) {
     let refused = shared.stats.no_space();
     // Most servers never get past this check.
     if refused == 0 {
         return;
     }
-    let done = shared.engine.stats().sum(|shard| shard.counters.writes);
+    let done = shared.node_stats().sum(|shard| shard.counters.writes);
     let settings = shared.services.settings();
     let dir = settings.dir.display();
     match shared.stats.refused_writes.check(refused, done, now) {
         None => {}
+        // The group's leader logs which node's disk it is.
+        Some(RefusalChange::Started) if shared.grown_cluster().is_some() => {}
         Some(RefusalChange::Started) => {
             let free = Process::disk(&settings.dir).map_or_else(String::new, |disk| {
                 format!(" ({} MB of {} MB are free)", disk.free >> 20, disk.size >> 20)

@@ -146,3 +146,20 @@ fn check_writes_nothing_and_a_new_database_is_private_to_its_owner() {
     }
     assert_eq!(names(), before);
 }
+
+#[test]
+fn check_notes_an_interrupted_import() {
+    use corering_engine::{Engine, Keyspace, Options, check::IMPORT_MARKER};
+
+    let dir = tempfile::tempdir().unwrap();
+    for is_interrupted in [true, false] {
+        let engine = Engine::open(dir.path(), Options::default()).unwrap();
+        engine.client().put(Keyspace::OF_DAEMON[0], IMPORT_MARKER, b"", Default::default()).wait().unwrap();
+        if !is_interrupted {
+            engine.client().delete(Keyspace::OF_DAEMON[0], IMPORT_MARKER, Default::default()).wait().unwrap();
+        }
+        engine.close().unwrap();
+        let output = crate::common::corering(&["check", dir.path().to_str().unwrap()]);
+        assert_eq!(String::from_utf8_lossy(&output.stdout).contains("an import or"), is_interrupted, "{output:?}");
+    }
+}

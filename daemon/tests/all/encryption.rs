@@ -145,17 +145,16 @@ fn a_cluster_stores_no_plaintext_through_rotation_rebuild_and_failover() {
     until("the node makes a backup", || corering(&["backup", &dirs[2], &backup]).status.success());
     run(&["check", &backup, FLAG, &new]);
     // Until the change of voters is complete, the lost replica counts, and no other node may fail.
-    let address = format!("127.0.0.1:{}", cluster.port(2));
-    until("the rebuilt node leads", || {
-        let _ = cluster.run(&["cluster", "lead", &address]);
-        cluster.leader() == 2
+    until("a node may fail", || {
+        cluster.run(&["cluster"]).is_ok_and(|status| status.contains("1 of 3 voters can fail"))
     });
-    write(&mut Client::connect(cluster.port(2)), 2);
-    verify(&mut Client::connect(cluster.port(2)), 3);
     let leader = cluster.leader();
     cluster.nodes[leader].take().unwrap().kill();
     until("another node leads", || cluster.leader() != leader);
-    write(&mut Client::connect(cluster.port(cluster.leader())), 3);
+    if leader != 2 {
+        cluster.move_leader_to(2);
+    }
+    write(&mut Client::connect(cluster.port(cluster.leader())), 2);
     let survivor = cluster.leader();
     cluster.nodes.iter_mut().flatten().for_each(Server::kill);
     assert_eq!(dirs.each_ref().map(leaks).concat() + &leaks(&backup), "");
@@ -164,7 +163,7 @@ fn a_cluster_stores_no_plaintext_through_rotation_rebuild_and_failover() {
     run(&["stat", &dirs[survivor], FLAG, key]);
     refuse(&["cluster", "alone", &dirs[survivor]], "no key was given");
     run(&["cluster", "alone", &dirs[survivor], FLAG, key]);
-    verify(&mut Server::start_in(dirs[survivor].as_ref(), &[FLAG, key]).client(), 4);
+    verify(&mut Server::start_in(dirs[survivor].as_ref(), &[FLAG, key]).client(), 3);
 }
 
 #[test]
@@ -194,4 +193,24 @@ fn groups_and_their_backup_store_no_plaintext() {
     run(&["restore", &backup, &restored, FLAG, &key]);
     assert_eq!([leaks(cluster.dir(0)), leaks(cluster.dir(1)), leaks(&backup), leaks(&restored)].concat(), "");
     verify(&mut Server::start_in(restored.as_ref(), &[FLAG, &key]).client(), 2);
+
+    let (new, node) = (new_key(home.path(), "new.key"), text(&cluster.dir(0)));
+    cluster.nodes.iter_mut().filter_map(Option::take).for_each(|mut node| node.kill());
+    for dir in [&node, &backup] {
+        run(&["encryption", "rotate", dir, "--old-key-file", &key, "--new-key-file", &new]);
+        run(&["check", dir, FLAG, &new]);
+    }
+    run(&["cluster", "alone", &node, "--group", "all", FLAG, &new]);
+    cluster.start(0, &[FLAG, &new]);
+    verify(&mut Client::connect(cluster.port(0)), 2);
+}
+
+#[test]
+fn the_keyring_of_another_database_is_not_damage() {
+    let home = tempfile::tempdir().unwrap();
+    let (key, dirs) = (new_key(home.path(), "some.key"), ["one", "other"].map(|name| home.path().join(name)));
+    dirs.iter().for_each(|dir| assert!(Server::start_in(dir, &[FLAG, &key]).stop().success()));
+    std::fs::copy(dirs[1].join("keyring"), dirs[0].join("keyring")).unwrap();
+    refuse(&["check", &text(&dirs[0]), FLAG, &key], "`keyring` belongs to another database");
+    assert_refused(Server::try_start_in(&dirs[0], &[FLAG, &key]), "`keyring` belongs to another database");
 }

@@ -33,6 +33,7 @@ mod encryption;
 mod eviction;
 mod field_expiry;
 mod geo;
+mod group_operations;
 mod history;
 mod hostile_clients;
 mod large_collections;

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 pub use self::effects::{ChaosExecutor, ChaosTransport};
 pub use self::fault::{Chaos, DURATION_MAX, Fault, FaultKind};
+use super::groups::status::describe_weakest;
 use super::node::Node;
 use super::node_info::{NodeInfo, is_drained};
 use super::protocol::Refusal;
@@ -32,6 +33,10 @@ pub(super) fn start_fault(node: &Node, command: &Value) -> Result<Fault, Refusal
     responsive().try_for_each(|member| notify_member(node, member, None))?;
     if let Some(member) = status.members.iter().find(|member| !caught_up.contains(&member.id) || is_drained(member)) {
         return Err(Refusal::Wait(format!("node {} is unresponsive, lagging or drained", member.node)));
+    }
+    let health = node.groups.health(&node.groups.view(), &[]);
+    if let Some(reason) = describe_weakest(&health).filter(|_| health.iter().any(|group| group.spare_voters == 0)) {
+        return Err(Refusal::Wait(reason));
     }
     let mut target_last: Vec<&Member> = responsive().collect();
     target_last.sort_by_key(|member| member.node == fault.node);
@@ -93,9 +98,12 @@ pub(super) fn inject(node: &Arc<Node>, fault: &Fault) {
             node.chaos.mark_local();
             Ok(())
         }
-        FaultKind::TransferLeadership => leadership_transfer::best_successor(&status, node.failover)
-            .ok_or_else(|| "no other node can take over leadership".to_owned())
-            .and_then(|successor| leadership_transfer::start(node, successor.id)),
+        FaultKind::TransferLeadership => {
+            node.groups.resign_all();
+            leadership_transfer::best_successor(&status, node.failover)
+                .ok_or_else(|| "no other node can take over leadership".to_owned())
+                .and_then(|successor| leadership_transfer::start(node, successor.id))
+        }
     };
     if let Err(reason) = result {
         tracing::error!("chaos: cannot inject {fault}: {reason}");

@@ -3,17 +3,20 @@
 
 use std::sync::Arc;
 
-use corering_engine::pending::pending;
+use corering_engine::backup::ClusterBackupOptions;
 use corering_engine::raft::RaftGroup as _;
 use corering_engine::runtime::peers::NodeId;
 use corering_groups::placement::NodeState;
-use corering_groups::{CallError, GroupId, Groups, View};
+use corering_groups::report::{Membership, Order};
+use corering_groups::{GroupId, Groups, View};
 use serde_json::Value;
 
-use crate::members;
+use super::{root_voters, status};
 use crate::node::Node;
 use crate::node_info::is_drained;
 use crate::protocol::Refusal;
+use crate::status::Cluster as _;
+use crate::{health, members};
 
 /// Starts the reason for a wait that may take as long as a compaction or a snapshot transfer.
 pub const IN_PROGRESS: &str = "in progress: ";
@@ -24,21 +27,42 @@ pub const HOLDS_REPLICAS: &str = "still holds replicas: drain it first";
 pub(crate) fn run(node: &Node, command: &Value) -> Option<Result<String, Refusal>> {
     let groups = &node.groups;
     Some(match command["do"].as_str()? {
-        "grow" => grow(groups),
+        "grow" => check_backups(node, command).and_then(|()| grow(groups)),
         "split" | "balance" | "backup" if !groups.is_grown() => {
             Err(Refusal::Refused("the cluster has one group: see `corering cluster grow`".to_owned()))
         }
         "split" => split(groups, command["slots"].as_str()?),
-        "balance" => balance(groups, command["dry"] == true),
-        "backup" => back_up(node, command["dir"].as_str()?.to_owned()),
+        "balance" => balance(node, command["dry"] == true),
+        "backup" => {
+            let (is_per_node, replace_other) = (command["per-node"] == true, command["replace"] == true);
+            back_up(node, ClusterBackupOptions { dir: command["dir"].as_str()?.to_owned(), is_per_node, replace_other })
+        }
         _ => return None,
     })
 }
 
 fn await_leaders(groups: &Groups) -> Result<View, Refusal> {
     let view = groups.view();
-    let is_whole = view.slot_map().is_complete() && view.groups.values().all(|group| group.leader.is_some());
-    is_whole.then_some(view).ok_or_else(|| Refusal::Wait("some slots have no leader".to_owned()))
+    let health = groups.health(&view, &[]);
+    let problem = status::describe_weakest(&health).filter(|_| health.iter().any(|group| group.leader.is_none()));
+    problem.map_or(Ok(view), |problem| Err(Refusal::Wait(problem)))
+}
+
+/// A backup to a node's own disk would fail from now on.
+fn check_backups(node: &Node, command: &Value) -> Result<(), Refusal> {
+    if node.groups.is_grown() || command["shared-backups"] == true {
+        return Ok(());
+    }
+    health::check_all(node);
+    let mut others = node.peers.others().into_iter().filter(|(_, info)| node.peers.peer(&info.key).makes_backups);
+    let maker =
+        node.groups.own_node().filter(|_| node.makes_backups()).or_else(|| others.find_map(|(number, _)| number));
+    maker.map_or(Ok(()), |maker| {
+        Err(Refusal::Refused(format!(
+            "node {maker} makes backups, by `save-to` or `corering backup`. With several groups, these need a directory \
+             that all nodes share under one path. Arrange that, and repeat this command with --shared-backups"
+        )))
+    })
 }
 
 fn grow(groups: &Groups) -> Result<String, Refusal> {
@@ -68,31 +92,67 @@ fn await_reports(groups: &Groups) -> Result<(), Refusal> {
     })
 }
 
-fn balance(groups: &Groups, is_dry: bool) -> Result<String, Refusal> {
+fn balance(node: &Node, is_dry: bool) -> Result<String, Refusal> {
+    let groups = &node.groups;
     let (view, running) = (await_leaders(groups)?, groups.orders());
-    let planned = groups.plan(&view, &running);
-    let Some(next) = running.iter().chain(&planned).next() else {
-        return await_reports(groups).map(|()| format!("The cluster is balanced, with {} groups.", view.groups.len()));
-    };
+    let planned =
+        [groups.plan(&view, &running), Vec::from_iter(root_voters::next_step(node).map(Order::Move))].concat();
+    let Some(next) = running.iter().chain(&planned).next() else { return check_balanced(groups, &view) };
+    let describe =
+        |order: &Order| status::progress(&view, order.group()).fold(order.to_string(), |all, one| all + "; " + &one);
     let lines = running
         .iter()
-        .map(|order| format!("running: {order}"))
+        .map(|order| format!("running: {}", describe(order)))
         .chain(planned.iter().map(|order| format!("planned: {order}")));
-    if is_dry { Ok(Vec::from_iter(lines).join("\n")) } else { Err(Refusal::Wait(format!("{IN_PROGRESS}{next}"))) }
+    if is_dry {
+        Ok(Vec::from_iter(lines).join("\n"))
+    } else {
+        Err(Refusal::Wait(format!("{IN_PROGRESS}{}", describe(next))))
+    }
 }
 
-fn back_up(node: &Node, dir: String) -> Result<String, Refusal> {
-    await_leaders(&node.groups)?;
-    let (groups, dest, (done, result)) = (Arc::clone(&node.groups), dir.clone(), pending(None));
-    let thread = node.machine.start_thread("corering-backup", move |executor| {
-        Box::pin(async move { done.complete(Ok(groups.back_up(&dest, &*executor).await)) })
-    });
-    let result = thread.and_then(|thread| thread.started()).and_then(|()| result.wait());
-    let (count, bytes) = result
-        .map_err(CallError::from)
-        .flatten()
+/// The balancer has no step to take. Says whether that is because all is well.
+fn check_balanced(groups: &Groups, view: &View) -> Result<String, Refusal> {
+    check_space(groups, view)?;
+    await_reports(groups)?;
+    if let Some(order) = groups.plan_without_space_limits(view).first() {
+        return Err(Refusal::Wait(format!("{IN_PROGRESS}waiting for free space to {order}")));
+    }
+    if let Some((group, progress)) = view.groups.keys().find_map(|id| Some((id, status::progress(view, *id).next()?))) {
+        return Err(Refusal::Wait(format!("{IN_PROGRESS}rebuild a replica of group {group}; {progress}")));
+    }
+    let health = groups.health(view, &[]);
+    let done = format!("The cluster is balanced, with {} groups.", view.groups.len());
+    match status::describe_weakest(&health).filter(|_| health.iter().any(|group| group.is_under_replicated)) {
+        None => Ok(done),
+        Some(problem) if groups.layout(view).active().count() >= groups.policy(view).replicas => {
+            Err(Refusal::Wait(problem))
+        }
+        Some(problem) => Ok(format!("{done} It has too few nodes: {problem}.")),
+    }
+}
+
+/// Waits briefly, because compactions may just have freed some.
+fn check_space(groups: &Groups, view: &View) -> Result<(), Refusal> {
+    groups.space_shortage(view).map_or(Ok(()), |shortage| Err(Refusal::Wait(shortage)))
+}
+
+fn back_up(node: &Node, options: ClusterBackupOptions) -> Result<String, Refusal> {
+    let count = await_leaders(&node.groups)?.groups.len();
+    let report = node
+        .back_up_groups(options.clone())
         .map_err(|error| Refusal::Refused(format!("the backup failed: {error}")))?;
-    Ok(format!("Backed up {count} groups ({bytes} bytes), each into {dir} on the machine of its leader."))
+    let mut text = format!(
+        "Backed up {count} groups into {}: {} bytes, of which {} were already present.",
+        options.dir, report.bytes, report.bytes_there
+    );
+    if options.is_per_node {
+        text += " Each node has a part: copy these directories into one.";
+    }
+    if report.lost_ranges > 0 {
+        text += " Some keys were lost with damaged blocks; `corering check` of the backup lists them.";
+    }
+    Ok(text)
 }
 
 /// Checks that every group keeps a quorum without a node.
@@ -102,12 +162,11 @@ fn check_quorums(node: &Node, leaving: NodeId) -> Result<(), String> {
         let is_drained = members.iter().any(|member| member.node == **voter && is_drained(member));
         **voter != leaving && !is_drained && node.groups.is_reporting(&view, **voter)
     };
-    let mut voters = view
-        .groups
-        .iter()
-        .map(|(id, group)| (id, &group.members.voters))
-        .filter(|(_, voters)| voters.contains(&leaving));
-    let weak = voters.find(|(_, voters)| 2 * voters.iter().filter(stays).count() <= voters.len());
+    let weak = view.groups.iter().find(|(_, group)| {
+        let Membership { voters, unready, .. } = &group.members;
+        let working = voters.iter().filter(stays).filter(|voter| !unready.contains(voter));
+        voters.contains(&leaving) && 2 * working.count() <= voters.len()
+    });
     weak.map_or(Ok(()), |(group, _)| Err(format!("group {group} would stop without node {leaving}")))
 }
 
@@ -125,6 +184,7 @@ pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let (layout, count) = (groups.layout(&view), view.replica_count(number));
     let mut held = view.groups.values().filter(|group| group.members.contains(number));
     if held.clone().any(|group| layout.active().any(|other| !group.members.voters.contains(&other))) {
+        check_space(groups, &view)?;
         return Err(Refusal::Wait(format!("{IN_PROGRESS}node {number} has {count} replicas left")));
     }
     check_quorums(node, number).map_err(Refusal::Wait)?;

@@ -3,18 +3,22 @@
 //! Leaves to the daemon's main thread: serving the root group. To a [`GroupService`]: the others.
 
 pub mod commands;
+pub mod recovery;
+pub(crate) mod root_voters;
 pub mod status;
 
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use corering_engine::options::MEMORY_MIN;
+use corering_engine::pending::{Pending, pending};
 use corering_engine::raft::{Member, RaftOptions};
 use corering_engine::runtime::host::Machine;
 use corering_engine::runtime::{Executor, Fs, Host, LocalFuture, off_core};
 use corering_engine::{Error, Options, Result};
-use corering_groups::{Config, Environment, GroupId, Leader};
+use corering_groups::{CallError, CallResult, Config, Environment, GroupId, Groups, Leader};
 
 use crate::chaos::{Chaos, ChaosExecutor};
 use crate::control::{ControlEvent, ControlSender};
@@ -32,6 +36,7 @@ pub trait GroupService: Send + Sync {
     fn start(&self, leader: &Arc<Leader>);
     fn stop(&self, leader: &Arc<Leader>);
     fn on_notice(&self, bytes: &[u8]);
+    fn describe(&self, leader: &Leader, request: String) -> Pending<String>;
 }
 
 pub(crate) fn config(peers: &PeerDirectory, raft: RaftOptions, options: &Options, machine_bytes: u64) -> Config {
@@ -42,7 +47,8 @@ pub(crate) fn config(peers: &PeerDirectory, raft: RaftOptions, options: &Options
     Config {
         cluster: cluster_id(&peers.first_secret),
         raft: RaftOptions {
-            segment_bytes: raft.segment_bytes.min(8 << 20),
+            // The root group's are scaled to the disk.
+            segment_bytes: (raft.segment_bytes / 4).next_multiple_of(256 << 10),
             retained_memory_bytes: raft.retained_memory_bytes / replicas,
             ..raft
         },
@@ -121,6 +127,12 @@ impl Environment for NodeEnvironment {
         Box::pin(self.root_engine_closed.notified())
     }
 
+    fn describe(&self, leader: &Leader, request: String) -> Pending<String> {
+        self.started
+            .get()
+            .map_or_else(|| Pending::ready(Err(Error::Closed)), |(_, service)| service.describe(leader, request))
+    }
+
     fn on_failure(&self, group: GroupId, error: Error) {
         tracing::error!(%group, %error, "this node's replica of a group has failed");
         self.control.send(ControlEvent::NodeFailed(error));
@@ -137,6 +149,24 @@ impl Node {
         self.environment.started.get_or_init(|| (Arc::clone(self), service));
         let groups = Arc::clone(&self.groups);
         self.machine.start_thread("corering-groups", move |executor| Box::pin(groups.run(executor)))?.started()
+    }
+
+    /// Runs work that calls the groups' leaders, and blocks until it is done.
+    pub(crate) fn with_groups<T: Send + 'static>(
+        &self,
+        work: impl AsyncFnOnce(&Groups, &dyn Executor) -> CallResult<T> + Send + 'static,
+    ) -> std::result::Result<T, String> {
+        let (groups, (done, result)) = (Arc::clone(&self.groups), pending(None));
+        let thread = self.machine.start_thread("corering-save", move |executor| {
+            Box::pin(async move { done.complete(Ok(work(&groups, &*executor).await)) })
+        });
+        let result = thread.and_then(|thread| thread.started()).and_then(|()| result.wait());
+        result.map_err(CallError::from).flatten().map_err(|error| error.to_string())
+    }
+
+    /// Whether this node has `save-to`, or has served `corering backup` since it started.
+    pub(crate) fn makes_backups(&self) -> bool {
+        self.peers.access.configured.settings.save_to.is_some() || self.has_served_backup.load(Ordering::Relaxed)
     }
 
     /// Hands over the data groups that this node leads, and closes their replicas.

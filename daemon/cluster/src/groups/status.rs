@@ -2,8 +2,10 @@
 
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
-use corering_groups::{GroupId, GroupView, Groups};
+use corering_groups::report::{Order, Policy};
+use corering_groups::{GroupHealth, GroupId, Groups, View};
 
+use crate::status::ClusterReport;
 use crate::transfer::{TransferProgress, describe};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -16,34 +18,98 @@ pub struct GroupReport {
     pub state: String,
 }
 
-pub(crate) fn report(groups: &Groups) -> Vec<GroupReport> {
+/// All data groups at a glance.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct GroupTotals {
+    pub leaderless: usize,
+    pub under_replicated: usize,
+    /// Those of the weakest group. `None` with one group.
+    pub spare_voters: Option<usize>,
+    pub moving: usize,
+    pub move_remaining_bytes: u64,
+    pub is_short_of_space: bool,
+    /// These three are of this node.
+    pub replicas: usize,
+    pub replica_bytes: u64,
+    pub led: usize,
+}
+
+/// Adds the data groups to the root group's report.
+pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups) {
+    if !groups.is_grown() {
+        return;
+    }
     let (view, orders) = (groups.view(), groups.orders());
-    let describe_group = |(id, group): (&GroupId, &GroupView)| {
-        let mut state = Vec::from_iter(orders.iter().filter(|order| order.group() == *id).map(ToString::to_string));
-        for (node, (report, _)) in &view.nodes {
-            for transfer in report.transfers.iter().filter(|transfer| transfer.group == *id && transfer.bytes_total > 0)
-            {
-                let progress = TransferProgress { bytes_done: transfer.bytes_done, bytes_total: transfer.bytes_total };
-                state.push(format!("node {node} has received {}", describe(progress)));
-            }
-        }
-        let voters = &group.members.voters;
-        state.extend(
-            voters
-                .iter()
-                .filter(|node| !groups.is_reporting(&view, **node))
-                .map(|node| format!("node {node} is silent")),
-        );
-        if state.is_empty() && !voters.iter().all(|node| view.is_pure(*node, group.slots)) {
-            state.push("a replica is opening, or compacting after a split".to_owned());
-        }
-        GroupReport {
-            slots: group.slots,
-            leader: group.leader,
-            voters: voters.clone(),
-            table_bytes: group.table_bytes,
-            state: state.join("; "),
-        }
+    let health = groups.health(&view, &Vec::from_iter(report.unreachable.iter().copied().map(NodeId)));
+    let shortage = groups.root.leader().and_then(|_| groups.space_shortage(&view));
+    let own = groups.own_node().and_then(|node| view.nodes.get(&node)).map_or(&[][..], |(own, _)| &own.replicas);
+    let transfers = view.nodes.values().flat_map(|(node, _)| &node.transfers);
+    report.totals = GroupTotals {
+        leaderless: health.iter().filter(|group| group.leader.is_none()).count(),
+        under_replicated: health.iter().filter(|group| group.is_under_replicated).count(),
+        spare_voters: health.iter().map(|group| group.spare_voters).min(),
+        moving: orders.iter().filter(|order| order.receiver().is_some()).count(),
+        move_remaining_bytes: transfers.map(|it| it.bytes_total.saturating_sub(it.bytes_done)).sum(),
+        is_short_of_space: shortage.is_some(),
+        replicas: own.len(),
+        replica_bytes: own.iter().map(|replica| replica.table_bytes).sum(),
+        led: own.iter().filter(|replica| replica.leads.is_some()).count(),
     };
-    view.groups.iter().map(describe_group).collect()
+    report.groups = health.iter().map(|group| describe_group(&view, &orders, group)).collect();
+    report.warnings.extend(shortage.into_iter().chain(unequal_settings(&view, groups.policy(&view))));
+    if let Some(weakest) = describe_weakest(&health) {
+        if report.leader().is_none() {
+            report.warnings.insert(0, weakest);
+        } else if report.totals.leaderless > 0 || report.totals.spare_voters < Some(report.spare_voters()) {
+            report.advice = weakest;
+        }
+    }
+}
+
+/// A sentence on the group that is closest to failure.
+pub(crate) fn describe_weakest(health: &[GroupHealth]) -> Option<String> {
+    let rank = |group: &&GroupHealth| (group.leader.is_some(), group.spare_voters);
+    let weakest = health.iter().min_by_key(rank)?;
+    let state = match rank(&weakest) {
+        (false, _) => "has no leader, so its keys are unavailable".to_owned(),
+        (true, 0) => "stops if another voter fails".to_owned(),
+        (true, spare) => format!("can lose {spare} of its voters"),
+    };
+    let causes = if weakest.problems.is_empty() { String::new() } else { format!(": {}", weakest.problems.join("; ")) };
+    let alike = health.iter().filter(|group| rank(group) == rank(&weakest)).count();
+    Some(format!("group {} {state}{causes} ({alike} of {} groups)", GroupId::of(weakest.slots), health.len()))
+}
+
+fn unequal_settings(view: &View, applied: Policy) -> Vec<String> {
+    let values = |it: Policy| [it.replicas as u64, it.groups_per_node as u64, it.rebuild_after.as_secs()];
+    let warning = |(at, name): (usize, &str)| {
+        let mut all = view.nodes.iter().map(|(node, (report, _))| (node, values(report.policy)[at]));
+        let (node, value) = all.find(|(_, value)| *value != values(applied)[at])?;
+        Some(format!(
+            "the setting {name} differs between nodes: node {node} has {value}, and {} applies",
+            values(applied)[at]
+        ))
+    };
+    ["replicas", "groups-per-node", "rebuild-after"].into_iter().enumerate().filter_map(warning).collect()
+}
+
+fn describe_group(view: &View, orders: &[Order], health: &GroupHealth) -> GroupReport {
+    let (id, slots) = (GroupId::of(health.slots), health.slots);
+    let mut state = Vec::from_iter(orders.iter().filter(|order| order.group() == id).map(ToString::to_string));
+    state.extend(progress(view, id).chain(health.problems.iter().cloned()));
+    let (voters, table_bytes) =
+        view.groups.get(&id).map(|it| (it.members.voters.clone(), it.table_bytes)).unwrap_or_default();
+    if state.is_empty() && !voters.iter().all(|node| view.is_pure(*node, slots)) {
+        state.push("a replica is opening, or compacting after a split".to_owned());
+    }
+    GroupReport { slots, leader: health.leader, voters, table_bytes, state: state.join("; ") }
+}
+
+/// A phrase for each snapshot of a group that a node is receiving.
+pub(crate) fn progress(view: &View, group: GroupId) -> impl Iterator<Item = String> {
+    view.nodes.iter().filter_map(move |(node, (report, _))| {
+        let transfer = report.transfers.iter().find(|it| it.group == group && it.bytes_total > 0)?;
+        let progress = TransferProgress { bytes_done: transfer.bytes_done, bytes_total: transfer.bytes_total };
+        Some(format!("node {node} has received {}", describe(progress)))
+    })
 }

@@ -164,7 +164,7 @@ pub fn info(session: &mut Session, _: Request<'_>) -> CommandResult {
          cluster_slots_fail:0\r\ncluster_known_nodes:{}\r\ncluster_size:1\r\ncluster_current_epoch:{term}\r\n\
          cluster_my_epoch:{term}\r\n",
         report.nodes.len(),
-        state = if report.leader().is_some() { "ok" } else { "fail" },
+        state = if report.leader().is_some() && report.totals.leaderless == 0 { "ok" } else { "fail" },
         term = report.term,
     );
     session.reply().verbatim("txt", text.as_bytes());

@@ -178,7 +178,7 @@ fn set_failed(name: &[u8], reason: &str) -> CommandResult {
 }
 
 fn resetstat(session: &mut Session, _: Request<'_>) -> CommandResult {
-    session.stats().reset(session.engine_stats().lock_counts());
+    session.stats().reset(session.shared().engine.stats().lock_counts());
     session.stats().base_evicted_keys.store(session.client().evicted_keys(), std::sync::atomic::Ordering::Relaxed);
     session.reply().ok();
     Ok(())

@@ -18,8 +18,10 @@ use corering_resp::{OwnedRequest, Request};
 use corering_types::key::scan::CountScan;
 
 use super::cache_limits;
+use super::group_info::GroupInfo;
 use crate::connection::saves::SaveKind;
 use crate::connection::session::Session;
+use crate::connection::shared::Shared;
 use crate::process::Process;
 
 /// The sections, in output order.
@@ -48,6 +50,10 @@ pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
         let requested = requested_sections(request);
         let mut text = String::new();
         let leader_info = std::mem::take(&mut session.leader_info);
+        let of_groups = match leader_sections(request) {
+            sections if leader_info.contains("# ") || sections.is_empty() => None,
+            sections => GroupInfo::fetch(session, &sections).await,
+        };
         for section in SECTIONS.iter().filter(|section| requested.contains(section)) {
             if !text.is_empty() {
                 text.push_str("\r\n");
@@ -58,22 +64,23 @@ pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
                 "server" => server(session),
                 "clients" => clients(session),
                 "memory" => memory(session),
-                "cache" => cache(session),
-                "persistence" => persistence(session),
+                "cache" => cache(session.shared()),
+                "persistence" => persistence(session.shared()),
                 "stats" => stats(session).await,
-                "locks" => locks(session),
+                "locks" => locks(session.shared()),
                 "stages" => stages(session),
-                "transactions" => transactions(session),
+                "transactions" => transactions(session.shared()),
                 "replication" => super::replication::info_section(session),
                 "cpu" => cpu(),
                 "commandstats" => commandstats(session),
                 "errorstats" => errorstats(session),
                 "latencystats" => latencystats(session),
                 "cluster" => "cluster_enabled:0\r\n".to_owned(),
-                "keyspace" => keyspace(session).await?,
+                "keyspace" => keyspace(&key_counts(session).await?),
                 _ => String::new(),
             };
             let lines = if leader_info.is_empty() { lines } else { with_leader_fields(&lines, &leader_info) };
+            let lines = of_groups.as_ref().map(|groups| groups.merge(section, &lines)).unwrap_or(lines);
             let mut title = (*section).to_owned();
             if let Some(first) = title.get_mut(..1) {
                 first.make_ascii_uppercase();
@@ -100,17 +107,22 @@ fn with_leader_fields(lines: &str, leader_info: &str) -> String {
     lines.lines().flat_map(|line| [from_leader(line).unwrap_or(line), "\r\n"]).collect()
 }
 
-/// Returns the INFO that asks for those requested sections which only the leader knows.
-pub fn request_for_leader(request: Request<'_>) -> Option<OwnedRequest> {
+/// The requested sections with something that only leaders know.
+fn leader_sections(request: Request<'_>) -> Vec<&'static str> {
     let sections = requested_sections(request).into_iter().filter(|section| {
         LEADER_SECTIONS.contains(section) || LEADER_FIELDS.iter().any(|(with_field, _)| with_field == section)
     });
-    let args: Vec<Vec<u8>> = ["info"].into_iter().chain(sections).map(Vec::from).collect();
+    sections.collect()
+}
+
+/// Returns the INFO that asks for those requested sections which only the leader knows.
+pub fn request_for_leader(request: Request<'_>) -> Option<OwnedRequest> {
+    let args: Vec<Vec<u8>> = ["info"].into_iter().chain(leader_sections(request)).map(Vec::from).collect();
     (args.len() > 1).then(|| OwnedRequest::from_args(&args))
 }
 
 /// Returns the lines of a section in an encoded INFO reply.
-fn section_in(reply: &str, section: &str) -> Option<String> {
+pub(super) fn section_in(reply: &str, section: &str) -> Option<String> {
     let mut lines = reply.lines();
     lines.find(|line| {
         line.trim_start_matches("txt:").strip_prefix("# ").is_some_and(|title| title.eq_ignore_ascii_case(section))
@@ -122,8 +134,12 @@ fn section_in(reply: &str, section: &str) -> Option<String> {
 const PER_COMMAND_SECTIONS: [&str; 2] = ["commandstats", "latencystats"];
 
 /// Only the leader evicts.
-fn caches(session: &Session) -> Vec<corering_exec::eviction::DatabaseCache> {
-    if session.shared().is_follower() { Vec::new() } else { database_caches(session.client()).unwrap_or_default() }
+fn caches(shared: &Shared) -> Vec<corering_exec::eviction::DatabaseCache> {
+    if shared.is_follower() { Vec::new() } else { database_caches(&shared.engine.client()).unwrap_or_default() }
+}
+
+pub(super) fn maxmemory_used(shared: &Shared) -> u64 {
+    caches(shared).iter().filter(|cache| cache.stats.is_shared).map(|cache| cache.stats.used_bytes).sum()
 }
 
 fn requested_sections(request: Request<'_>) -> Vec<&'static str> {
@@ -217,9 +233,6 @@ fn memory(session: &Session) -> String {
     let clients: u64 = session.registry().all().iter().map(|client| client.memory_bytes()).sum();
     let libraries = session.scripts().functions.libraries();
     let peak = memory.peak_rss.max(memory.anonymous);
-    let caches = caches(session);
-    let maxmemory_used: u64 =
-        caches.iter().filter(|cache| cache.stats.is_shared).map(|cache| cache.stats.used_bytes).sum();
     let percent = |part: u64, total: u64| format!("{:.2}%", part as f64 * 100.0 / total.max(1) as f64);
     fields! {
         "used_memory": memory.anonymous,
@@ -242,7 +255,7 @@ fn memory(session: &Session) -> String {
         "maxmemory": session.settings().maxmemory,
         "maxmemory_human": human_bytes(session.settings().maxmemory),
         "maxmemory_policy": session.settings().maxmemory_policy,
-        "maxmemory_used": maxmemory_used,
+        "maxmemory_used": maxmemory_used(session.shared()),
         "mem_fragmentation_ratio": "1.00",
         "mem_fragmentation_bytes": 0,
         "mem_clients_slaves": 0,
@@ -254,9 +267,9 @@ fn memory(session: &Session) -> String {
     }
 }
 
-fn cache(session: &Session) -> String {
+pub(super) fn cache(shared: &Shared) -> String {
     let mut text = String::new();
-    for cache in caches(session) {
+    for cache in caches(shared) {
         let fields = cache_limits::fields(&cache).map(|(name, value)| format!("{}={value}", name.replace('-', "_")));
         let _ = write!(text, "cache_db{}:policy={},{}\r\n", cache.database, cache.limit.policy, fields.join(","));
     }
@@ -267,14 +280,14 @@ fn ok_or_err(failed: bool) -> &'static str {
     if failed { "err" } else { "ok" }
 }
 
-fn persistence(session: &Session) -> String {
-    let saves = session.save_status();
-    let durability = session.settings().durability;
-    let engine = session.engine_stats();
+pub(super) fn persistence(shared: &Shared) -> String {
+    let (saves, durability, engine) =
+        (shared.saves.status(), shared.services.settings().durability, shared.engine.stats());
+    let saved_writes = shared.group.as_ref().map_or(saves.writes, |leader| leader.saved_writes());
     fields! {
-        "loading": u8::from(session.shared().replica.is_incomplete()),
+        "loading": u8::from(shared.replica.is_incomplete()),
         "async_loading": 0,
-        "rdb_changes_since_last_save": engine.sum(|shard| shard.counters.writes).saturating_sub(saves.writes),
+        "rdb_changes_since_last_save": engine.sum(|shard| shard.counters.writes).saturating_sub(saved_writes),
         "rdb_bgsave_in_progress": u8::from(saves.running == Some(SaveKind::Checkpoint)),
         "rdb_last_save_time": saves.last_unix_s,
         "rdb_last_bgsave_status": ok_or_err(saves.checkpoint_failed),
@@ -287,7 +300,7 @@ fn persistence(session: &Session) -> String {
         "aof_current_rewrite_time_sec": -1,
         "aof_rewrite_in_progress": u8::from(saves.running == Some(SaveKind::Compaction)),
         "aof_last_bgrewrite_status": ok_or_err(saves.compaction_failed),
-        "aof_last_write_status": ok_or_err(session.stats().refuses_writes()),
+        "aof_last_write_status": ok_or_err(shared.stats.refuses_writes()),
         "aof_current_size": engine.sum(|shard| shard.log_file_bytes),
         "durability": match durability {
             Durability::Sync => "sync".to_owned(),
@@ -324,7 +337,7 @@ async fn stats(session: &Session) -> String {
         "sync_full": 0,
         "sync_partial_ok": 0,
         "sync_partial_err": 0,
-        "expired_keys": session.engine_stats().sum(|shard| shard.expired_keys),
+        "expired_keys": session.shared().engine.stats().sum(|shard| shard.expired_keys),
         "evicted_keys": session.client().evicted_keys().saturating_sub(session.stats().base_evicted_keys.load(Ordering::Relaxed)),
         "evicted_clients": 0,
         "keyspace_hits": sum.hits,
@@ -351,12 +364,13 @@ async fn stats(session: &Session) -> String {
     }
 }
 
-fn locks(session: &Session) -> String {
-    let engine = session.engine_stats();
+pub(super) fn locks(shared: &Shared) -> String {
+    let engine = shared.engine.stats();
     let waits = engine.lock_waits();
-    let counts = session.stats().lock_counts(&engine.lock_counts());
+    let counts =
+        if shared.group.is_some() { engine.lock_counts() } else { shared.stats.lock_counts(&engine.lock_counts()) };
     fields! {
-        "lock_sessions": session.client().session_count(),
+        "lock_sessions": shared.engine.client().session_count(),
         "lock_names": engine.sum(|shard| shard.locks),
         "lock_holds": engine.sum(|shard| shard.lock_holds),
         "lock_waiters": engine.sum(|shard| shard.lock_waiters),
@@ -398,8 +412,8 @@ fn stages(session: &Session) -> String {
     lines
 }
 
-fn transactions(session: &Session) -> String {
-    let counts = session.engine_stats().transactions;
+pub(super) fn transactions(shared: &Shared) -> String {
+    let counts = shared.engine.stats().transactions;
     fields! {
         "transactions_begun": counts.begun,
         "transactions_retried": counts.retried,
@@ -417,8 +431,8 @@ fn transactions(session: &Session) -> String {
         "transactions_age_ms_max": counts.age_ms_max,
         "recovered_commits_stood": counts.decided.stood,
         "recovered_commits_fell": counts.decided.fell,
-        "exec_committed": session.stats().sum().exec_committed,
-        "exec_refused_watched": session.stats().sum().exec_watched,
+        "exec_committed": shared.stats.sum().exec_committed,
+        "exec_refused_watched": shared.stats.sum().exec_watched,
     }
 }
 
@@ -489,8 +503,7 @@ pub async fn key_counts(session: &Session) -> Result<Arc<Vec<KeyCount>>, Command
     Ok(session.key_counts().store(counts, started.elapsed()))
 }
 
-async fn keyspace(session: &Session) -> Result<String, CommandError> {
-    let counts = key_counts(session).await?;
+pub(super) fn keyspace(counts: &[KeyCount]) -> String {
     let mut lines = String::new();
     for (database, KeyCount { keys, expiring, ttl_ms }) in counts.iter().enumerate() {
         if *keys > 0 {
@@ -498,7 +511,7 @@ async fn keyspace(session: &Session) -> Result<String, CommandError> {
             let _ = write!(lines, "db{database}:keys={keys},expires={expiring},avg_ttl={average}\r\n");
         }
     }
-    Ok(lines)
+    lines
 }
 
 #[cfg(test)]

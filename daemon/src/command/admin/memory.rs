@@ -5,6 +5,7 @@ use corering_exec::errors::CommandResult;
 use corering_resp::Request;
 use corering_types::key::object::memory_usage;
 
+use super::group_info::GroupInfo;
 use super::info;
 use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::connection::session::Session;
@@ -88,7 +89,10 @@ fn doctor(session: &mut Session, _: Request<'_>) -> CommandResult {
 
 fn stats<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let keys: u64 = info::key_counts(session).await?.iter().map(|counts| counts.keys).sum();
+        let keys: u64 = match GroupInfo::fetch(session, &["keyspace"]).await {
+            Some(groups) => groups.key_count()?,
+            None => info::key_counts(session).await?.iter().map(|counts| counts.keys).sum(),
+        };
         let memory = Process::memory();
         let engine = session.engine_stats();
         let dataset = engine.sum(|shard| shard.memory_bytes).min(memory.anonymous);

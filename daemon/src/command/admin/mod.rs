@@ -9,6 +9,7 @@ pub mod config;
 pub mod connection;
 pub mod debug;
 pub mod docs;
+pub mod group_info;
 pub mod info;
 pub mod latency;
 pub mod latency_report;

@@ -25,7 +25,7 @@ use crate::connection::shared::Shared;
 
 /// The keyspace of the server's own metadata. Clients cannot access it.
 pub(super) const METADATA: Keyspace = Keyspace(0xfe00);
-const INCOMPLETE_KEY: &[u8] = b"transfer incomplete";
+const INCOMPLETE_KEY: &[u8] = corering_engine::check::IMPORT_MARKER;
 pub(super) const SYNCED: WriteOptions =
     WriteOptions { durability: Some(Durability::Sync), expiry: Expiry::NEVER, session: None };
 /// Further kinds of unsupported data are counted together.

@@ -2,10 +2,12 @@
 //! page was opened.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use corering_engine::raft::Term;
 use corering_engine::shard::stages::Stage;
+use corering_groups::GroupId;
 use parking_lot::Mutex;
 use serde_json::{Value as Json, json};
 
@@ -22,19 +24,24 @@ fn bucket_bound_ns(bucket: usize) -> u64 {
     (1e3 * (bucket as f64 / 4.0).exp2()) as u64
 }
 
+/// The address of the root group's state, and the data groups' leaderships.
+type Engines = (Option<*const Shared>, Vec<(GroupId, Term)>);
+
 /// Totals at one moment.
 struct Reading {
     at: Instant,
     counters: [(&'static str, f64); 5],
     commands: CommandSum,
-    /// The serving engine and its cumulative histogram of durable writes. A follower has none.
-    writes: Option<(Weak<Shared>, Vec<u64>)>,
+    /// The serving engines, and the cumulative histogram of their durable writes.
+    /// A follower has none.
+    writes: Option<(Engines, Vec<u64>)>,
 }
 
 impl Reading {
     fn take(server: &Shared) -> Reading {
         let (total, cpu) = (server.stats.total(), Process::cpu_times());
         let serving = server.latest.lock().upgrade().filter(|serving| !serving.services.is_stopping());
+        let led = Vec::from_iter(server.led_groups().iter().map(|leader| (leader.group, leader.term)));
         let bounds: [u64; BUCKETS] = std::array::from_fn(bucket_bound_ns);
         Reading {
             at: Instant::now(),
@@ -46,8 +53,9 @@ impl Reading {
                 ("cpu", cpu.user + cpu.system),
             ],
             commands: server.stats.total_commands().iter().fold(CommandSum::default(), |all, (_, one)| all.merge(one)),
-            writes: serving.map(|serving| {
-                (Arc::downgrade(&serving), serving.engine.stats().stages().up_to(Stage::Applied, &bounds).0)
+            writes: (serving.is_some() || !led.is_empty()).then(|| {
+                let stages = serving.as_deref().unwrap_or(server).node_stats().stages();
+                ((serving.as_ref().map(Arc::as_ptr), led), stages.up_to(Stage::Applied, &bounds).0)
             }),
         }
     }
@@ -61,7 +69,7 @@ impl Reading {
             sample[name] = ((now - before).max(0.0) / seconds).into();
         }
         let commands = self.commands.clone().since(&before.commands);
-        let writes = self.writes.as_ref().zip(before.writes.as_ref()).filter(|(now, before)| now.0.ptr_eq(&before.0));
+        let writes = self.writes.as_ref().zip(before.writes.as_ref()).filter(|(now, before)| now.0 == before.0);
         for percent in [50u8, 99] {
             let command_ns = Some(commands.percentile_ns(percent.into())).filter(|ns| *ns > 0);
             let write_ns = writes.and_then(|(now, before)| percentile_ns(&now.1, &before.1, percent));

@@ -51,7 +51,7 @@ fn storage(client: &mut Client<'_>, _: Query<'_>) -> Result<Json, HttpError> {
     Ok(String::from_utf8_lossy(bytes(&info)).lines().filter_map(|line| line.split_once(':')).collect())
 }
 
-/// The groups are those that Redis Cluster clients see.
+/// With several groups, the status lists them. A single group is shown as Redis Cluster clients see it.
 fn ring(client: &mut Client<'_>, _: Query<'_>) -> Result<Json, HttpError> {
     let server = client.console.server().ok_or_else(HttpError::not_serving)?;
     if server.cluster.is_none() {
@@ -60,7 +60,11 @@ fn ring(client: &mut Client<'_>, _: Query<'_>) -> Result<Json, HttpError> {
     }
     let status = to_json(&client.call(&[b"CLUSTER", b"STATUS"])?);
     let has_leader = status["nodes"].as_array().into_iter().flatten().any(|node| node["does"] == "leads");
-    let groups = if has_leader { to_json(&client.call(&[b"CLUSTER", b"SHARDS"])?) } else { json!([]) };
+    let groups = if has_leader && status["groups"].is_null() {
+        to_json(&client.call(&[b"CLUSTER", b"SHARDS"])?)
+    } else {
+        json!([])
+    };
     Ok(json!({ "status": status, "groups": groups }))
 }
 

@@ -9,14 +9,15 @@ use std::time::Duration;
 
 use corering_cluster::control::{ControlEvent, ControlSender};
 use corering_cluster::groups::GroupService;
-use corering_engine::Error;
 use corering_engine::wire::Wire;
+use corering_engine::{Error, Pending};
 use corering_exec::flush;
 use corering_exec::services::{Audience, Host};
 use corering_groups::{GroupId, Groups, Leader};
 use parking_lot::Mutex;
 
 use super::thread::NodeThreads;
+use crate::command::admin::group_info;
 use crate::command::spanning::participant::Commands;
 use crate::connection::shared::Shared;
 
@@ -57,6 +58,10 @@ impl GroupService for DataGroups {
         let shared = self.serving.lock().remove(&leader.group);
         // The commands that do not finish are repeated at the next leader.
         shared.inspect(|shared| _ = self.threads.stop_leading(shared, self.threads.node.failover));
+    }
+
+    fn describe(&self, leader: &Leader, request: String) -> Pending<String> {
+        group_info::describe(self.serving.lock().get(&leader.group).cloned(), request)
     }
 
     fn on_notice(&self, bytes: &[u8]) {

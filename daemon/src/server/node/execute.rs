@@ -39,6 +39,7 @@ const INTERRUPTED: &[u8] =
 pub async fn execute(session: &mut Session, batch: &Batch) -> Option<Attempt> {
     if let Some(leader) = &session.shared().group {
         leader.admit(&*session.thread().executor).await.ok()?;
+        leader.count_commands(batch.len().into());
     } else if !session.client().lets_in() {
         session.client().let_in().await.ok()?;
     }

@@ -47,6 +47,7 @@ function storage(info) {
     return [
         table(columns, [info]),
         damaged > 0 && html("p", { class: "error" }, plural(damaged, "damaged block")),
+        Number(info.slots_unreported) > 0 && html("p", { class: "error" }, "Some groups do not answer."),
         info.aof_last_write_status === "err" && html("p", { class: "error" }, "Writes are refused: the disk is full."),
     ];
 }
@@ -61,9 +62,20 @@ function toGroup({ slots, nodes }, status) {
     return { ranges: slots.flatMap((first, at) => (at % 2 ? [] : [[first, slots[at + 1]]])), replicas };
 }
 
+// Converts a group of CLUSTER STATUS.
+function toDataGroup({ slots, leader, voters, table_bytes: bytes, state }, status) {
+    const replicas = voters.map((label) => ({
+        label,
+        address: status.nodes.find(({ node }) => node === label)?.address ?? "removed",
+        isLeader: label === leader,
+        isUp: !status.unreachable.includes(label),
+    }));
+    return { ranges: [slots.split("-").map(Number)], replicas, bytes, state, hasLeader: leader !== null };
+}
+
 function topology({ shards, status, groups: entries }) {
     if (!status) return ring([{ ranges: [[0, SLOTS - 1]], replicas: [] }], "Single server", plural(shards, "shard"));
-    const groups = entries.map((entry) => toGroup(entry, status));
+    const groups = status.groups?.map((it) => toDataGroup(it, status)) ?? entries.map((it) => toGroup(it, status));
     const state = ({ node, behind }) => {
         if (status.unreachable.includes(node)) return badge("unreachable", "bad");
         if (behind === null || groups.length === 0) return badge("unknown", "warning");
@@ -85,6 +97,10 @@ function topology({ shards, status, groups: entries }) {
         ["Leader", labels(true)],
         ["Followers", labels(false)],
     ];
+    if (status.groups) {
+        const health = (group) => (group.hasLeader ? group.state : [badge("no leader", "bad"), " ", group.state]);
+        groupColumns.push(["SSTables", ({ bytes }) => size(bytes)], ["State", health]);
+    }
     const caption = groups.length ? `${plural(groups.length, "group")} · ${status.consensus}` : "no leader";
     return [
         ring(groups, plural(status.nodes.length, "node"), caption),

@@ -1,0 +1,64 @@
+//! The replicas in a stopped node's directory, and `corering cluster alone --group`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use corering_engine::layout::{GROUPS_DIR, NODE_FILE};
+use corering_engine::replication::{has_replica, make_sole_voter, stored_slots};
+use corering_engine::runtime::Host;
+use corering_engine::runtime::host::Machine;
+use corering_engine::{Error, Options};
+use corering_exec::exit::Failure;
+use corering_groups::GroupId;
+
+use crate::join::run_on_thread;
+use crate::node_dir::NodeDir;
+
+/// Creates the group's directory if it is missing.
+fn host_of(root: &Arc<dyn Host>, group: GroupId) -> Result<Arc<dyn Host>, Error> {
+    if group.is_root() {
+        return Ok(Arc::clone(root));
+    }
+    let host: Arc<dyn Host> = Arc::new(Machine::new(&root.fs().root().join(group.dir()), true)?);
+    Ok(root.fs().cipher().map(|cipher| cipher.attach_to_host(&host)).unwrap_or(host))
+}
+
+/// The whole replicas of data groups, in the order of their slots.
+pub fn stored_replicas(dir: &NodeDir) -> Result<BTreeMap<GroupId, Arc<dyn Host>>, Error> {
+    let (root, path, mut replicas) = (dir.host()?, dir.join(GROUPS_DIR), BTreeMap::new());
+    let names = path.exists().then(|| root.fs().list(GROUPS_DIR.as_ref())).transpose();
+    for name in names.map_err(|error| Error::io("list", path, error))?.unwrap_or_default() {
+        let Some(group) = GroupId::from_dir_name(&name) else { continue };
+        let host = host_of(&root, group)?;
+        replicas.extend(has_replica(&host)?.then_some((group, host)));
+    }
+    Ok(replicas)
+}
+
+/// Makes this node the only voter of the named groups. `all` names each of which it has a replica.
+pub fn recover(dir: &NodeDir, names: &[&str]) -> Result<Vec<GroupId>, Failure> {
+    let _lock = dir.exclude_node()?;
+    if !dir.join(NODE_FILE).exists() || stored_slots(&dir.host()?.fs())?.is_none() {
+        return Err(Failure::usage(format!("{} does not belong to a cluster with several groups", dir.display())));
+    }
+    crate::join::check_directory(dir)?;
+    let stored = || stored_replicas(dir).map(|all| Vec::from_iter(all.into_keys().chain([GroupId::ROOT])));
+    let known = Vec::from_iter(stored()?.iter().map(GroupId::to_string));
+    if let Some(name) = names.iter().find(|name| **name != "all" && !known.iter().any(|known| known == *name)) {
+        let (dir, known) = (dir.display(), known.join(", "));
+        return Err(Failure::usage(format!("{dir} has no replica of group {name}, only of: {known}")));
+    }
+    let is_named = |group: &GroupId| names.iter().any(|name| *name == "all" || *name == group.to_string());
+    let mut done = Vec::new();
+    // A split in a replica's log adds another replica.
+    while let Some(group) = stored()?.into_iter().find(|group| is_named(group) && !done.contains(group)) {
+        run_on_thread(dir, "corering-alone", move |root, executor| {
+            Box::pin(async move {
+                let (host, child_host) = (host_of(&root, group)?, |slots| host_of(&root, GroupId::of(slots)));
+                make_sole_voter(&host, &host.fs().root(), Options::default(), &executor, &child_host).await
+            })
+        })?;
+        done.push(group);
+    }
+    Ok(done)
+}

@@ -1,0 +1,294 @@
+//! Running a cluster with several groups (docs/groups-operations.md).
+
+use std::path::Path;
+use std::time::Instant;
+
+use corering_proof::disk::{DiskSpec, SmallDisk};
+use corering_resp::Value;
+
+use crate::cluster_groups::{TAGS, admin, expect, grow, text};
+use crate::common::cluster::Cluster;
+use crate::common::{Client, Server, corering, until};
+use crate::operations::{metrics_port, scrape};
+
+/// A cluster of one node, which gets `own` besides the common `flags`.
+fn first_node(flags: &[&'static str], own: &[&str], prepare: impl FnOnce(&Cluster)) -> Cluster {
+    let failover: &str = std::env::var("CORERING_TEST_FAILOVER_MS").unwrap_or("1500".to_owned()).leak();
+    let common = ["--metrics", "127.0.0.1:0", "--segment-bytes", "1mb", "--failover", failover];
+    let mut cluster = Cluster::unstarted([flags, &common].concat().leak());
+    prepare(&cluster);
+    cluster.start(0, own);
+    cluster.invitation("start");
+    cluster
+}
+
+fn join(cluster: &mut Cluster, node: usize, flags: &[&str]) {
+    let invitation = cluster.invitation("invite");
+    cluster.nodes.resize_with(4, || None);
+    cluster.start(node, &[&["--join", &invitation], flags].concat());
+}
+
+#[track_caller]
+fn tool(status: i32, words: &[&str], paths: &[&Path]) -> String {
+    let output = corering(&[words, &Vec::from_iter(paths.iter().map(|path| path.to_str().unwrap()))].concat());
+    assert_eq!(output.status.code(), Some(status), "{output:?}");
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
+/// The sum of a metric's series on all running nodes.
+fn metric(cluster: &Cluster, name: &str) -> f64 {
+    let pages = String::from_iter(cluster.nodes.iter().flatten().map(|node| scrape(metrics_port(node))));
+    let series = pages.lines().filter_map(|line| line.strip_prefix("corering_")?.strip_prefix(name));
+    series
+        .filter(|rest| rest.starts_with([' ', '{']))
+        .map(|rest| rest.rsplit(' ').next().unwrap().parse::<f64>().unwrap())
+        .sum()
+}
+
+/// The status table, whatever the exit status.
+fn status(cluster: &Cluster) -> String {
+    String::from_utf8(corering(&["cluster", "--port", &cluster.port(0).to_string()]).stdout).unwrap()
+}
+
+#[track_caller]
+fn await_status(cluster: &Cluster, wanted: &str) {
+    let mut last = String::new();
+    until(wanted, || {
+        let before = std::mem::replace(&mut last, status(cluster));
+        if last != before {
+            println!("{last}");
+        }
+        std::thread::sleep(std::time::Duration::from_millis(100));
+        last.contains(wanted)
+    });
+}
+
+/// Writes 100 KB that do not compress.
+fn set_random(client: &mut Client, number: u64) -> Value {
+    let mut value = vec![0; 100_000];
+    fastrand::Rng::with_seed(number).fill(&mut value);
+    client.call(&[b"SET".to_vec(), format!("key:{number}").into_bytes(), value])
+}
+
+fn damage_largest_table(dir: &Path) {
+    let tables = dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let path = tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[50_000] ^= 1;
+    // The file may have other links.
+    std::fs::remove_file(&path).unwrap();
+    std::fs::write(path, bytes).unwrap();
+}
+
+fn shard_tables(cluster: &Cluster, node: usize) -> std::path::PathBuf {
+    let shard = corering_engine::layout::ShardPaths::of(corering_engine::ShardId(0));
+    cluster.dir(node).join("groups/00000").join(shard.tables)
+}
+
+#[test]
+fn statistics_saves_and_settings_cover_all_groups() {
+    let cluster = first_node(&["--groups-per-node", "4"], &[], |_| ());
+    grow(&cluster);
+    let mut client = Client::connect(cluster.port(0));
+    expect(&mut client, "CONFIG SET maxmemory 40000000 slowlog-log-slower-than 0 => OK\nSESSION.OPEN TTL 600000 => …");
+    for tag in TAGS {
+        expect(&mut client, &format!("SET {tag} x EX 9999 => OK\nLOCK.ACQUIRE {tag} => …\nMQ.SEND {tag} x => …"));
+    }
+    assert!(text(&client.cmd("SLOWLOG GET 100")).contains("SET b x"));
+    (0..20).for_each(|number| drop(set_random(&mut client, number)));
+    until("all groups have the limit", || client.text("INFO cache").contains("limit_bytes=40000000,shared=1"));
+    client.ok("SAVE");
+    expect(&mut client, "MULTI => OK\nGET a => QUEUED\nINFO => QUEUED");
+    for info in [text(&client.cmd("EXEC")), client.text("INFO")] {
+        for line in [
+            "db0:keys=24,expires=4,avg_ttl=9",
+            "lock_sessions:1\r",
+            "lock_holds:4\r",
+            "table_bytes:2",
+            "slots_unreported:0\r",
+        ] {
+            assert!(info.contains(line), "{line}: {info}");
+        }
+    }
+    assert!(text(&client.cmd("MEMORY STATS")).contains("keys.count 24 "));
+    let names =
+        ["groups", "locks_held", "queue_messages", "groups_under_replicated", "lock_sessions", "cache_limit_bytes"];
+    assert_eq!(names.map(|name| metric(&cluster, name) as u64), [4, 4, 4, 4, 1, 40_000_000]);
+    assert!(metric(&cluster, "table_bytes") > 2e6);
+    expect(&mut client, "FLUSHALL => OK\nBGREWRITEAOF => Background…");
+    until("the compaction ends", || {
+        client.text("INFO persistence").contains("progress:0\r\naof_last_bgrewrite_status:ok")
+    });
+    assert!(metric(&cluster, "table_bytes") < 3e5);
+    assert!(admin(&cluster, &["lead", "0"]).contains("already the leader of the root group"));
+}
+
+#[test]
+fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
+    let home = tempfile::tempdir().unwrap();
+    let [backup, restored, salvaged] = ["backup", "restored", "salvaged"].map(|name| home.path().join(name));
+    let mut cluster = first_node(&["--groups-per-node", "2"], &["--save-to", backup.to_str().unwrap()], |_| ());
+    let mut client = Client::connect(cluster.port(0));
+    (0..20).for_each(|number| drop(set_random(&mut client, number)));
+    client.ok("SAVE");
+    let stranger = first_node(&["--groups-per-node", "1"], &[], |_| ());
+    admin(&stranger, &["grow"]);
+    let is_protected = || tool(4, &["backup"], &[&stranger.dir(0), &backup]).contains("a backup of another database");
+    assert!(is_protected());
+    client.ok("SAVE");
+    assert!(cluster.run(&["cluster", "grow"]).unwrap_err().contains("node 0 makes backups"));
+    admin(&cluster, &["grow", "--shared-backups"]);
+    admin(&cluster, &["balance"]);
+    expect(&mut client, "MSET a 1 b 1 => OK\nSAVE => OK");
+    assert!(!backup.join("tables").exists() && is_protected());
+    assert_eq!([metric(&cluster, "backups_total"), metric(&stranger, "backup_failing")].map(|it| it as u64), [1, 1]);
+    client.ok("MSET a 2 b 2");
+    until("a backup is incremental", || {
+        let report: serde_json::Value = tool(0, &["backup", "--json"], &[&cluster.dir(0), &backup]).parse().unwrap();
+        report["bytes_there"].as_u64() > Some(2_000_000)
+    });
+    tool(0, &["check"], &[&backup]);
+    tool(0, &["restore"], &[&backup, &restored]);
+    expect(&mut Server::start_in(&restored, &[]).client(), "DBSIZE => 22\nMGET a b => 2 2");
+
+    damage_largest_table(&backup.join("08192/tables"));
+    assert!(tool(2, &["check"], &[&backup]).contains("08192/tables"));
+    tool(2, &["restore"], &[&backup, &salvaged]);
+    tool(2, &["salvage"], &[&backup, &salvaged]);
+    let server = Server::start_in(&salvaged, &[]);
+    let lengths = Vec::from_iter((0..20).map(|number| server.client().cmd(&format!("STRLEN key:{number}"))));
+    assert!(lengths.iter().filter(|it| **it != Value::Integer(100_000)).all(Value::is_error), "{lengths:?}");
+    assert!(lengths.iter().filter(|it| it.is_error()).count() <= 1, "{lengths:?}");
+    std::fs::remove_dir_all(backup.join("08192")).unwrap();
+    assert!(tool(2, &["check"], &[&backup]).contains("only the groups [00000, root]"));
+
+    cluster.stop(0);
+    assert!(tool(0, &["stat"], &[&cluster.dir(0)]).contains("group 8192: slots 8192-16383"));
+    tool(0, &["check"], &[&cluster.dir(0)]);
+    damage_largest_table(&shard_tables(&cluster, 0));
+    assert!(tool(2, &["check"], &[&cluster.dir(0)]).contains("groups/00000"));
+    assert!(corering_engine::destroy::destroy(&cluster.dir(0)).unwrap().kept.is_empty());
+    assert_eq!(cluster.dir(0).read_dir().unwrap().count(), 0);
+}
+
+#[test]
+fn a_lost_quorum_is_reported_and_recovered_from_one_replica() {
+    let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
+    (1..3).for_each(|node| join(&mut cluster, node, &[]));
+    cluster.await_voters(3);
+    admin(&cluster, &["grow"]);
+    admin(&cluster, &["split", "0"]);
+    admin(&cluster, &["balance"]);
+    expect(
+        &mut Client::connect(cluster.port(0)),
+        "MSET a 1 b 1 => OK\nREAD STALE 0 GET a => 1\nREAD STALE 0 GET b => 1",
+    );
+    await_status(&cluster, "1 of 3 voters can fail");
+    until("a follower counts all keys", || {
+        Client::connect(cluster.port(2)).text("INFO keyspace").contains("db0:keys=2,")
+    });
+
+    // Two of a data group's three replicas are lost, and the root group is whole.
+    (1..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    (1..3).for_each(|node| std::fs::remove_dir_all(cluster.dir(node).join("groups/08192")).unwrap());
+    (1..3).for_each(|node| cluster.start(node, &[]));
+    await_status(
+        &cluster,
+        "group 8192 has no leader, so its keys are unavailable: node 1 runs no replica; node 2 runs no",
+    );
+    assert!(cluster.run(&["cluster"]).unwrap_err().contains("CLUSTERDOWN"));
+    assert!(metric(&cluster, "groups_leaderless") >= 1.0 && metric(&cluster, "cluster_spare_voters") < 1.0);
+    until("INFO admits the gap", || {
+        Client::connect(cluster.port(0)).text("INFO persistence").contains("slots_unreported:8192")
+    });
+    tool(5, &["cluster", "alone", "--group", "8192"], &[&cluster.dir(0)]);
+    cluster.nodes[0].take().unwrap().kill();
+    assert!(tool(1, &["cluster", "alone", "--group", "7"], &[&cluster.dir(0)]).contains("only of: 0, 8192, root"));
+    tool(0, &["cluster", "alone", "--group", "8192"], &[&cluster.dir(0)]);
+    cluster.start(0, &[]);
+    await_status(&cluster, "1 of 3 voters can fail");
+    expect(&mut Client::connect(cluster.port(1)), "MGET a b => 1 1");
+
+    // The root group is recovered too. One other node has survived, and follows.
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(0)]);
+    (0..2).for_each(|node| cluster.start(node, &[]));
+    until("the lost node is removed", || cluster.run(&["cluster", "remove", "2"]).is_ok());
+    join(&mut cluster, 3, &[]);
+    await_status(&cluster, "1 of 3 voters can fail");
+    expect(&mut Client::connect(cluster.port(1)), "INCR a => 2\nMGET a b => 2 1");
+}
+
+#[test]
+#[ignore = "slow; `make soak` runs it"]
+fn replicas_and_root_votes_follow_zones_and_leave_a_node_that_has_lost_its_disk() {
+    let flags = ["--groups-per-node", "0", "--move-rate", "1mb", "--rebuild-after", "1", "--chaos", "yes"];
+    let mut cluster = first_node(&flags, &["--zone", "a"], |_| ());
+    join(&mut cluster, 1, &["--zone", "a"]);
+    join(&mut cluster, 2, &["--zone", "b"]);
+    cluster.await_voters(3);
+    (0..50).for_each(|number| drop(set_random(&mut Client::connect(cluster.port(0)), number)));
+    admin(&cluster, &["grow"]);
+    let started = Instant::now();
+    join(&mut cluster, 3, &["--zone", "c", "--replicas", "5"]);
+    until("the move is measured", || {
+        metric(&cluster, "groups_moving") * metric(&cluster, "groups_move_remaining_bytes") > 0.0
+    });
+    let progress = admin(&cluster, &["balance"]);
+    assert!(progress.contains("node 3 has received") && started.elapsed().as_secs() >= 4, "{progress}");
+    await_status(&cluster, "the setting replicas differs between nodes: node 3 has 5, and 3 applies");
+    await_status(&cluster, " 1,2,3 ");
+    let learners = |cluster: &Cluster| Vec::from_iter(cluster.roles().iter().map(|role| role == "follows"));
+    until("each zone has one root voter", || learners(&cluster).ends_with(&[false; 2]));
+
+    cluster.nodes[3].take().unwrap().kill();
+    std::fs::remove_dir_all(cluster.dir(3)).unwrap();
+    join(&mut cluster, 3, &["--zone", "c"]);
+    await_status(&cluster, " 1,2,4 ");
+    until("the new node has the root vote", || learners(&cluster).ends_with(&[false, true, false]));
+    admin(&cluster, &["remove", "3"]);
+
+    cluster.stop(2);
+    damage_largest_table(&shard_tables(&cluster, 2));
+    cluster.start(2, &["--zone", "b"]);
+    until("the damaged replica is rebuilt", || {
+        let mut client = Client::connect(cluster.port(2));
+        (0..50).for_each(|number| drop(client.cmd(&format!("READ ANY GET key:{number}"))));
+        status(&cluster).contains("node 2 has received")
+    });
+    admin(&cluster, &["balance"]);
+    expect(&mut Client::connect(cluster.port(2)), "DBSIZE => 50");
+    cluster.stop(2);
+    tool(0, &["check"], &[&cluster.dir(2)]);
+}
+
+#[test]
+#[ignore = "slow; `make soak` runs it"]
+fn groups_on_a_full_disk_refuse_writes_and_splits_and_then_recover() {
+    let Some(disk) = SmallDisk::create("groups_on_a_full_disk", &DiskSpec { tmpfs_mib: 150, ext4_mib: 128, mkfs: &[] })
+    else {
+        return;
+    };
+    let mut cluster = first_node(&["--groups-per-node", "4"], &[], |cluster| {
+        std::fs::create_dir(disk.path().join("data")).unwrap();
+        std::os::unix::fs::symlink(disk.path().join("data"), cluster.dir(0)).unwrap();
+    });
+    grow(&cluster);
+    let (mut client, mut stored) = (Client::connect(cluster.port(0)), 0);
+    // A refusal may be temporary: a memtable flush frees log space.
+    for _ in 0..30 {
+        let refusal =
+            (stored..).map(|number| (number, set_random(&mut client, number))).find(|(_, it)| it.is_error()).unwrap();
+        assert!(text(&refusal.1).starts_with("MISCONF no space left for the disk of node 0"), "{}", text(&refusal.1));
+        stored = refusal.0;
+        std::thread::sleep(std::time::Duration::from_millis(200));
+    }
+    assert!(stored > 400 && metric(&cluster, "refuses_writes") > 0.0, "{stored}");
+    assert!(cluster.run(&["cluster", "split", "0"]).unwrap_err().contains("node 0 has too little free space"));
+    cluster.nodes[0].take().unwrap().kill();
+    cluster.start(0, &[]);
+    let mut client = Client::connect(cluster.port(0));
+    expect(&mut client, &format!("DBSIZE => {stored}\nFLUSHALL => OK"));
+    (0..stored / 2).for_each(|number| until("writes resume", || !set_random(&mut client, number).is_error()));
+    until("the alert ends", || !client.cmd("SET a x").is_error() && metric(&cluster, "refuses_writes") < 1.0);
+}
