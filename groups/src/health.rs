@@ -68,7 +68,8 @@ fn assess(view: &View, group: &GroupView, replicas: usize, is_up: &dyn Fn(NodeId
     let working = voters.len() - problems.len();
     if voters.is_empty() {
         let holders = view.nodes.keys().filter(|node| is_up(**node) && view.replica(**node, id).is_some());
-        problems.push(format!("it has running replicas on the nodes {:?}", Vec::from_iter(holders.map(|node| node.0))));
+        let holders = Vec::from_iter(holders.map(|node| format!("node {node}"))).join(", ");
+        problems.push(format!("its running replicas are on {}", if holders.is_empty() { "no node" } else { &holders }));
     } else if voters.len() < replicas {
         problems.push(format!("it has {} of {replicas} voters", voters.len()));
     }

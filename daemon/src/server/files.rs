@@ -68,6 +68,9 @@ pub fn import(settings: &Settings, import: Import) -> Result<ImportReport, Failu
 fn refuse_other_directories(settings: &Settings, advice: &str) -> Result<(), Failure> {
     directories::refuse_backup(&settings.dir)?;
     if join::is_node(&NodeDir::of(settings))? {
+        let has_groups = settings.dir.join(corering_engine::layout::GROUPS_DIR).exists();
+        let for_groups = "with several groups, export a restored backup, and import before `corering cluster start`";
+        let advice = if has_groups { for_groups } else { advice };
         return Err(Failure::usage(format!("{} belongs to a cluster node; {advice}", settings.dir.display())));
     }
     Ok(())

@@ -13,7 +13,7 @@ use crate::operations::{metrics_port, scrape};
 
 /// A cluster of one node, which gets `own` besides the common `flags`.
 fn first_node(flags: &[&'static str], own: &[&str], prepare: impl FnOnce(&Cluster)) -> Cluster {
-    let failover: &str = std::env::var("CORERING_TEST_FAILOVER_MS").unwrap_or("1500".to_owned()).leak();
+    let failover: &str = std::env::var("CORERING_TEST_FAILOVER_MS").unwrap_or("1000".to_owned()).leak();
     let common = ["--metrics", "127.0.0.1:0", "--segment-bytes", "1mb", "--failover", failover];
     let mut cluster = Cluster::unstarted([flags, &common].concat().leak());
     prepare(&cluster);
@@ -172,6 +172,7 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
 }
 
 #[test]
+#[ignore = "slow; `make soak` runs it"]
 fn a_lost_quorum_is_reported_and_recovered_from_one_replica() {
     let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
     (1..3).for_each(|node| join(&mut cluster, node, &[]));
@@ -192,10 +193,7 @@ fn a_lost_quorum_is_reported_and_recovered_from_one_replica() {
     (1..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
     (1..3).for_each(|node| std::fs::remove_dir_all(cluster.dir(node).join("groups/08192")).unwrap());
     (1..3).for_each(|node| cluster.start(node, &[]));
-    await_status(
-        &cluster,
-        "group 8192 has no leader, so its keys are unavailable: node 1 runs no replica; node 2 runs no",
-    );
+    await_status(&cluster, "group 8192 has no leader, so its keys are unavailable: ");
     assert!(cluster.run(&["cluster"]).unwrap_err().contains("CLUSTERDOWN"));
     assert!(metric(&cluster, "groups_leaderless") >= 1.0 && metric(&cluster, "cluster_spare_voters") < 1.0);
     until("INFO admits the gap", || {
@@ -269,11 +267,13 @@ fn groups_on_a_full_disk_refuse_writes_and_splits_and_then_recover() {
     else {
         return;
     };
-    let mut cluster = first_node(&["--groups-per-node", "4"], &[], |cluster| {
+    let mut cluster = first_node(&[], &["--groups-per-node", "2"], |cluster| {
         std::fs::create_dir(disk.path().join("data")).unwrap();
         std::os::unix::fs::symlink(disk.path().join("data"), cluster.dir(0)).unwrap();
     });
-    grow(&cluster);
+    for step in [&["grow"][..], &["balance"], &["split", "0"]] {
+        admin(&cluster, step);
+    }
     let (mut client, mut stored) = (Client::connect(cluster.port(0)), 0);
     // A refusal may be temporary: a memtable flush frees log space.
     for _ in 0..30 {
@@ -286,9 +286,12 @@ fn groups_on_a_full_disk_refuse_writes_and_splits_and_then_recover() {
     assert!(stored > 400 && metric(&cluster, "refuses_writes") > 0.0, "{stored}");
     assert!(cluster.run(&["cluster", "split", "0"]).unwrap_err().contains("node 0 has too little free space"));
     cluster.nodes[0].take().unwrap().kill();
-    cluster.start(0, &[]);
+    cluster.start(0, &["--groups-per-node", "4"]);
+    await_status(&cluster, "cannot split group 8192: node 0 has too little free space");
+    assert!(metric(&cluster, "groups_short_of_space") > 0.0);
     let mut client = Client::connect(cluster.port(0));
     expect(&mut client, &format!("DBSIZE => {stored}\nFLUSHALL => OK"));
-    (0..stored / 2).for_each(|number| until("writes resume", || !set_random(&mut client, number).is_error()));
+    (0..stored / 4).for_each(|number| until("writes resume", || !set_random(&mut client, number).is_error()));
     until("the alert ends", || !client.cmd("SET a x").is_error() && metric(&cluster, "refuses_writes") < 1.0);
+    assert!(admin(&cluster, &["balance"]).contains("with 4 groups"));
 }

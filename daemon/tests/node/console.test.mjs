@@ -1,13 +1,14 @@
 // The web console in Chromium, and its HTTP interface.
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { readFileSync } from "node:fs";
 import http from "node:http";
 import https from "node:https";
 import { text } from "node:stream/consumers";
 import { after, test } from "node:test";
 import { isDeepStrictEqual } from "node:util";
-import { launchBrowser, startCluster, startServer } from "./console.mjs";
+import { freePort, launchBrowser, startCluster, startServer } from "./console.mjs";
 import { until } from "./demo.mjs";
 import { start } from "./server.mjs";
 
@@ -233,6 +234,16 @@ test("the console requires TLS and client certificates if the server does", asyn
     assert.equal((await get(`${url}api/keys`, as(), { ca, cert, key, servername: "server" })).status, 200);
     await assert.rejects(get(`${url}api/keys`, as(), { ca, servername: "server" }));
     assert.equal((await get(`${url.replace("https", "http")}api/keys`)).status, 403);
+});
+
+test("a grown cluster shows each group with its state", async (t) => {
+    const node = await startServer(t, "--cluster-port", await freePort());
+    for (const step of ["start", "grow", "balance"])
+        execFileSync(process.env.CORERING_TEST_SERVER, ["cluster", step, "--port", node.port]);
+    const page = await open(t, node);
+    await sees(page.locator(".ring"), "2 groups");
+    await sees(page.getByRole("table"), "it has 1 of 3 voters");
+    await chartsShowWrites(page, node);
 });
 
 test("every node of a cluster has the console, also after a failover and without a quorum", async (t) => {

@@ -205,9 +205,7 @@ fn an_empty_cluster_keeps_a_foreign_backup_and_any_leader_replaces_its_own() {
     // A backup that has only the catalog is empty too, so the next leader may replace it.
     expect_success(&back_up(&cluster, &["--replace"]));
     let next = (cluster.leader() + 1) % 3;
-    until("another node leads", || {
-        cluster.run(&["cluster", "lead", &next.to_string()]).is_err() && cluster.leader() == next
-    });
+    cluster.move_leader_to(next);
     until("it replaces the empty backup", || back_up(&cluster, &[]).status.success());
 
     Client::try_connect(cluster.port(cluster.leader())).unwrap().ok("SET b 1");
