@@ -9,6 +9,7 @@ mod faults;
 mod moves;
 mod nemesis;
 mod repairs;
+mod operations;
 mod sessions;
 mod splits;
 mod workload;
