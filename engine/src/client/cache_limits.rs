@@ -159,16 +159,30 @@ impl Client {
         self.shared.read_only
     }
 
+    /// One of several groups gets its slots' share of each limit. The shares add up to the limit.
+    fn own_cache_limits(&self) -> Result<BTreeMap<Keyspace, CacheLimit>> {
+        let mut limits = self.cache_limits()?;
+        if let Some(slots) = self.slots().filter(|slots| !slots.is_empty()) {
+            for limit in limits.values_mut() {
+                let up_to =
+                    |slot| (u128::from(limit.bytes) * u128::from(slot) / u128::from(crate::slots::SLOTS)) as u64;
+                limit.bytes = (up_to(slots.end()) - up_to(slots.start())).max(1);
+            }
+        }
+        Ok(limits)
+    }
+
     /// Puts the stored limits in force, and a server's settings if they are given.
     pub(crate) fn load_cache_limits(&self, server: Option<CacheServer>) -> Result<()> {
         let (caches, shards) = (&self.shared.caches, &self.shared.shards);
         // Only the leader evicts.
-        if self.shared.follower.is_some() || server.is_none() && self.cache_limits()? == caches.config.load().stored {
+        if self.shared.follower.is_some() || server.is_none() && self.own_cache_limits()? == caches.config.load().stored
+        {
             return Ok(());
         }
         let has_limits = ShardHandle::with_cores(&Vec::from_iter(shards), |cores| {
             let server = server.or_else(|| caches.config.load().server.clone());
-            let config = Arc::new(Config::new(self.cache_limits()?, server, self.shared.durability));
+            let config = Arc::new(Config::new(self.own_cache_limits()?, server, self.shared.durability));
             cores.iter_mut().for_each(|core| core.configure_caches(caches, &config));
             caches.accesses.advance_clock(self.shared.clock.monotonic_ns());
             caches.set_config(&config);

@@ -4,7 +4,7 @@
 //! another key may return its value as of the split, and a write of one is lost.
 
 use corering_base::error::Result;
-use corering_base::ids::SessionId;
+use corering_base::ids::{CommitTs, SessionId};
 use corering_base::options::Durability;
 use corering_base::pending::Pending;
 use corering_base::slots::SlotRange;
@@ -39,6 +39,20 @@ impl Client {
             }
         }
         (all, impure)
+    }
+
+    /// At a leader: a commit number above those of all earlier leaders and splits. A watch that has
+    /// reached it has all changes that this group has made to keys which it no longer owns.
+    #[doc(hidden)]
+    pub fn opened_at(&self) -> CommitTs {
+        self.history_after()
+    }
+
+    /// Returns those of the sessions that wait for a lock.
+    #[doc(hidden)]
+    pub fn waiting_sessions(&self, sessions: &[SessionId]) -> Vec<SessionId> {
+        let waiting = self.shared.sessions.waiting();
+        sessions.iter().copied().filter(|id| waiting.contains(*id)).collect()
     }
 
     /// Starts to flush all memtables.

@@ -269,7 +269,8 @@ impl Client {
 
     /// Returns what the candidates wait for, per shard. A shard that cannot reply now is skipped,
     /// so its waits count toward no cycle.
-    pub(crate) async fn blocked_waits(&self, candidates: BTreeSet<SessionId>) -> Result<Vec<(ShardId, BlockedWait)>> {
+    #[doc(hidden)]
+    pub async fn blocked_waits(&self, candidates: BTreeSet<SessionId>) -> Result<Vec<(ShardId, BlockedWait)>> {
         let candidates = Arc::new(candidates);
         let mut all = Vec::new();
         for handle in &self.shared.shards {
@@ -283,7 +284,8 @@ impl Client {
 
     /// Aborts a wait that is part of a deadlock. Returns the lock's name if the wait still existed
     /// and was aborted.
-    pub(crate) async fn abort_victim(&self, wait: ShardWait, cycle: Vec<SessionId>) -> Result<Option<Vec<u8>>> {
+    #[doc(hidden)]
+    pub async fn abort_victim(&self, wait: ShardWait, cycle: Vec<SessionId>) -> Result<Option<Vec<u8>>> {
         let handle = &self.shared.shards[wait.shard.index()];
         let request =
             submit_lock_request(handle, |reply| LockRequest::AbortVictim { wait_id: wait.wait_id, cycle, reply });

@@ -24,6 +24,23 @@ impl Client {
 
     /// Like [`Client::watch`], but can also watch a key range and deliver previous values.
     pub fn watch_selection(&self, keyspace: Keyspace, keys: WatchSelection, options: WatchOptions) -> Result<Watch> {
+        self.start_watch(keyspace, keys, options, false)
+    }
+
+    /// In a group that a split has created: watches all changes since that split. The watch's progress
+    /// starts at zero. It ends as compacted if the group no longer has the start of its log.
+    #[doc(hidden)]
+    pub fn watch_since_split(&self, keyspace: Keyspace, keys: WatchSelection, limit_bytes: u64) -> Result<Watch> {
+        self.start_watch(keyspace, keys, WatchOptions { from: Some(CommitTs::ZERO), limit_bytes }, true)
+    }
+
+    fn start_watch(
+        &self,
+        keyspace: Keyspace,
+        keys: WatchSelection,
+        options: WatchOptions,
+        starts_at_split: bool,
+    ) -> Result<Watch> {
         self.check_open()?;
         [&keys.lower].into_iter().chain(&keys.upper).try_for_each(|bound| check_sizes(bound, 0))?;
         let hub = &self.shared.hub;
@@ -35,7 +52,11 @@ impl Client {
             for handle in &self.shared.shards {
                 handle.with_core(|core| core.start_feed(hub, round));
             }
-            let make = |from| WatchQueue::new(keyspace, keys.clone(), options.limit_bytes, from, began_ms);
+            let make = |from| {
+                let mut queue = WatchQueue::new(keyspace, keys.clone(), options.limit_bytes, from, began_ms);
+                queue.starts_at_split = starts_at_split;
+                queue
+            };
             if let Some(entered) = hub.register(round, options.from, make) {
                 let (id, queue) = entered?;
                 return Ok(Watch::new(queue, Arc::clone(hub), id, previous));

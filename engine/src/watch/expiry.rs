@@ -206,7 +206,9 @@ pub async fn delete_expired(
         let own = Arc::clone(watched);
         client.run(&watched.1, WriteOptions::default(), move |tx| tx.remove_if_expired(own.0, &own.1))
     };
-    let mut in_flight: Vec<_> = watched_keys.iter().map(|watched| (watched, submit(watched))).collect();
+    // The scan also finds keys that a split has given away, and that may have changed since.
+    let owned = watched_keys.iter().filter(|watched| client.owns(&watched.1));
+    let mut in_flight: Vec<_> = owned.map(|watched| (watched, submit(watched))).collect();
     while !in_flight.is_empty() {
         let mut retries = Vec::new();
         for (watched, result) in in_flight {

@@ -27,6 +27,8 @@ pub struct WatchQueue {
     /// The start time of a watch that starts now: earlier expirations are not reported. Zero for a
     /// watch that starts in the past.
     pub began_ms: u64,
+    /// The watcher has the changes before the split that created this group.
+    pub starts_at_split: bool,
     limit_bytes: u64,
     state: Mutex<QueueState>,
     arrived: Condvar,
@@ -82,6 +84,7 @@ impl WatchQueue {
             keyspace,
             keys,
             began_ms,
+            starts_at_split: false,
             limit_bytes,
             state: Mutex::new(state),
             arrived: Condvar::new(),
@@ -286,7 +289,8 @@ impl Watch {
         let frontier = self.hub.frontier();
         let state = self.queue.state.lock();
         match state.events.front() {
-            Some(front) => CommitTs(front.event.at.0 - 1).max(state.reached),
+            // During catch-up, `reached` also counts the events that are still queued.
+            Some(front) => CommitTs(front.event.at.0 - 1),
             None if state.live && state.end.is_none() => frontier.max(state.reached),
             None => state.reached,
         }
@@ -350,6 +354,14 @@ mod tests {
             at: CommitTs(at),
             changes: vec![Arc::new(Change { keyspace: Keyspace(0), key: Vec::new(), what })],
         }
+    }
+
+    #[test]
+    fn progress_stays_before_the_events_that_catch_up_has_only_queued() {
+        let queue = Arc::new(WatchQueue::new(Keyspace(0), WatchKeys::Prefix(Vec::new()).into(), 1000, CommitTs(3), 0));
+        assert!(queue.push(event(5)) && queue.push(event(6)));
+        queue.advance_catch_up(CommitTs(6));
+        assert_eq!(Watch::new(queue, Arc::new(WatchHub::new(Arc::default(), 1)), 0, None).progress(), CommitTs(4));
     }
 
     #[test]

@@ -34,6 +34,7 @@ pub async fn read_from_raft_log(
     let compacted = || Error::Compacted { oldest: upto };
     let damaged = |damage: Damage| Error::invalid(format!("cannot reread a Raft proposal: {}", damage.what));
     let (mut after, mut is_complete) = find_start(group, executor, from).await;
+    is_complete |= after == 0 && queue.starts_at_split;
     let (end, mut joiner) = (group.retained().end, ProposalAssembler::default());
     while after < end {
         let entries;
