@@ -57,6 +57,9 @@ pub enum Call {
     IsRemoved(ReplicaId),
     /// Send a snapshot on this stream.
     Snapshot(u64),
+    Deadlock(crate::deadlocks::DeadlockCall),
+    /// For [`KeyWaits::wait`](crate::KeyWaits::wait).
+    AwaitKeys(Vec<u8>),
     /// Which of the `wanted` sessions are live, and which `guests` have ended.
     Sessions {
         wanted: Vec<SessionKey>,
@@ -104,6 +107,7 @@ wire_enums! {
     Message { 0 => Report(report), 1 => Call { id, group, call }, 2 => Reply { id, result }, 3 => Stream { id, event }, 4 => Notice(bytes) }
     Call {
         0 => IsRemoved(replica), 1 => Snapshot(stream), 2 => Sessions { wanted, guests },
+        40 => Deadlock(call), 41 => AwaitKeys(poll),
         3 => Flush, 4 => Pause(attempt), 5 => Capture(attempt), 6 => WriteBackup { attempt, dir },
         7 => Txn { id, step }, 8 => Outcome(id),
     }

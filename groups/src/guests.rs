@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use crate::calls::CallResult;
 use crate::canary::{Canary, planted};
+use crate::deadlocks::{DeadlockCall, WaitReports};
 use crate::frames::Call;
 use crate::tasks::timeout;
 use crate::{GroupId, Groups, Leader};
@@ -31,11 +32,12 @@ pub(crate) struct GuestRequests {
     /// Each client has at most one here. `None` once the leader has stopped.
     waiting: Mutex<Option<Vec<Request>>>,
     arrived: Event,
+    pub waits: Mutex<WaitReports>,
 }
 
 impl Default for GuestRequests {
     fn default() -> GuestRequests {
-        GuestRequests { waiting: Mutex::new(Some(Vec::new())), arrived: Event::default() }
+        GuestRequests { waiting: Mutex::new(Some(Vec::new())), arrived: Event::default(), waits: Mutex::default() }
     }
 }
 
@@ -78,7 +80,7 @@ pub(crate) async fn look_up(client: &Client, wanted: &[SessionKey], guests: &[Se
 
 impl Groups {
     pub(crate) async fn keep_guests<T>(&self, leader: &Leader, executor: &dyn Executor) -> T {
-        let mut check_ns = 0_u64;
+        let (mut check_ns, mut had_waits) = (0_u64, false);
         while !leader.group.is_root() {
             let pause = Duration::from_nanos(check_ns.saturating_sub(self.now_ns()));
             timeout(executor, pause, leader.guests.arrived.wait()).await;
@@ -88,6 +90,12 @@ impl Groups {
             if self.now_ns() >= check_ns {
                 guests.extend(leader.client.sessions().iter().map(|session| session.id));
                 check_ns = self.now_ns() + (self.tick() + PAUSE_PER_GUEST * guests.len() as u32).as_nanos() as u64;
+                let waiting = leader.client.waiting_sessions(&guests);
+                if std::mem::replace(&mut had_waits, !waiting.is_empty()) || had_waits {
+                    let report = Call::Deadlock(DeadlockCall::Report { group: leader.group, waiting });
+                    // The next check repeats it.
+                    timeout(executor, self.tick(), self.call::<()>(executor, GroupId::ROOT, report)).await;
+                }
             }
             if !wanted.is_empty() || !guests.is_empty() {
                 let result = self.update_guests(&leader.client, wanted, guests, executor).await;

@@ -41,6 +41,8 @@ pub struct Leader {
     pub term: Term,
     pub engine: Engine,
     pub client: Client,
+    /// Set together with `participant`.
+    pub key_waits: OnceLock<Box<dyn crate::KeyWaits>>,
     pub(crate) raft: Arc<RaftNode>,
     pub(crate) calls: Mailbox<IncomingCall>,
     pub(crate) guests: GuestRequests,
@@ -67,6 +69,7 @@ impl Leader {
             group: local.group,
             term,
             client: engine.client(),
+            key_waits: OnceLock::new(),
             engine,
             raft: Arc::clone(&local.raft),
             calls,
@@ -232,6 +235,8 @@ impl Groups {
         reply(match call {
             Call::IsRemoved(replica) => encoded(leader.is_removed(replica).await),
             Call::Snapshot(stream) => return self.send_snapshot(leader, from, stream, reply, executor).await,
+            Call::Deadlock(call) => return self.answer_deadlock_call(leader, call, reply, &**executor).await,
+            Call::AwaitKeys(poll) => self.answer_key_wait(leader, &poll, &**executor).await,
             Call::Sessions { wanted, guests } => encoded(guests::look_up(&leader.client, &wanted, &guests).await),
             Call::Flush => encoded(leader.client.flush_memtables().await.map_err(CallError::from)),
             Call::Pause(attempt) => encoded(leader.pause(attempt, self.failover_ns(), &**executor).await),
