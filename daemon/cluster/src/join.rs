@@ -59,6 +59,7 @@ pub struct AdvertisedAddresses {
     pub host: Option<String>,
     pub port: u16,
     pub cluster_port: u16,
+    pub slot_port: Option<u16>,
     pub is_reader: bool,
 }
 
@@ -73,6 +74,7 @@ impl AdvertisedAddresses {
         NodeInfo {
             client_address: format_address(host, self.port),
             cluster_address: format_address(host, self.cluster_port),
+            slot_port: self.slot_port,
             key: tls.fingerprint,
             is_drained: false,
             is_reader: self.is_reader,
@@ -386,7 +388,13 @@ pub fn announce_node_info(node: &Arc<Node>, addresses: &AdvertisedAddresses) {
     let announce = move || {
         let info = addresses.node_info(&host.unwrap_or_else(|| await_own_host(&node)), &node.peers.tls);
         node.peers.set_own_info(info.clone());
+        let may_be_dropped = || info.slot_port.is_some() && node.group.feature_level() < FeatureLevel::GROUPS;
+        let must_repeat = may_be_dropped();
         while !try_update_info(&node, &info) {
+            std::thread::sleep(RETRY_INTERVAL);
+        }
+        // A leader of an older release drops the slot port.
+        while must_repeat && (may_be_dropped() || !try_update_info(&node, &info)) {
             std::thread::sleep(RETRY_INTERVAL);
         }
         tracing::info!("the cluster has updated this node's entry; its address is {}", info.client_address);

@@ -16,6 +16,8 @@ pub struct NodeInfo {
     pub client_address: String,
     /// Host and port for other nodes.
     pub cluster_address: String,
+    /// The port for Redis Cluster clients.
+    pub slot_port: Option<u16>,
     pub key: Fingerprint,
     /// The node is about to be stopped (`drain.rs`).
     pub is_drained: bool,
@@ -27,10 +29,12 @@ pub struct NodeInfo {
 
 impl NodeInfo {
     pub fn to_json(&self) -> Value {
-        let NodeInfo { client_address, cluster_address, key, is_drained, is_reader, version } = self;
-        json!({
+        let NodeInfo { client_address, cluster_address, slot_port, key, is_drained, is_reader, version } = self;
+        let mut value = json!({
             "clients": client_address, "nodes": cluster_address, "key": hex(key), "is_drained": is_drained, "is_reader": is_reader, "version": version,
-        })
+        });
+        slot_port.iter().for_each(|port| value["slot_port"] = (*port).into());
+        value
     }
 
     pub fn from_json(value: &Value) -> Option<NodeInfo> {
@@ -41,6 +45,7 @@ impl NodeInfo {
         Some(NodeInfo {
             client_address: text("clients")?,
             cluster_address: text("nodes")?,
+            slot_port: value["slot_port"].as_u64().and_then(|port| port.try_into().ok()),
             key,
             is_drained,
             is_reader,
@@ -79,6 +84,7 @@ mod tests {
         let info = NodeInfo {
             client_address: format_address("10.0.0.1", 6380),
             cluster_address: format_address("::1", 16380),
+            slot_port: Some(7380),
             key: [7; 32],
             is_drained: true,
             is_reader: true,

@@ -5,13 +5,14 @@
 
 use corering_acl::KeyTarget;
 use corering_engine::ring::hash_tag;
-use corering_engine::slots::{SlotRange, slot_of};
+use corering_engine::slots::{SLOTS, SlotRange, slot_of};
 use corering_engine::{Client, SessionKey};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::watched::WatchedKey;
 use corering_resp::Request;
 
 use super::admin::read_levels::unwrap_read;
+use super::admin::slots::parse_slot;
 use super::lock::{guard, sessions};
 use super::permissions::required_keys;
 use super::route::Route;
@@ -45,14 +46,15 @@ pub enum Reach {
     Keys(Span),
     /// It runs in one group after another.
     EachGroup,
-    /// It needs all keys at one moment.
-    AnyKey,
     Unsupported,
 }
 
 impl Reach {
     fn of_key(key: &[u8]) -> Reach {
-        let slot = slot_of(key);
+        Reach::of_slot(slot_of(key))
+    }
+
+    fn of_slot(slot: u16) -> Reach {
         Reach::Keys(Span { first: slot, lowest: slot, highest: slot })
     }
 
@@ -62,7 +64,6 @@ impl Reach {
             (Reach::Unsupported | Reach::EachGroup, _) | (_, Reach::Unsupported | Reach::EachGroup) => {
                 Reach::Unsupported
             }
-            (Reach::AnyKey, _) | (_, Reach::AnyKey) => Reach::AnyKey,
             (Reach::Keyless, only) | (only, Reach::Keyless) => only,
             (Reach::Keys(one), Reach::Keys(other)) => Reach::Keys(Span {
                 lowest: one.lowest.min(other.lowest),
@@ -77,8 +78,11 @@ impl Reach {
         match name {
             "scan" | "keys" | "dbsize" | "randomkey" | "flushdb" | "flushall" | "lock.list" | "lock.scan"
             | "mq.list" | "saga.list" | "cache.limit" | "cache.stats" => return Reach::EachGroup,
-            "swapdb" | "sync" | "monitor" | "client|pause" | "client|unblock" => return Reach::Unsupported,
-            "client|tracking" if !request.arg(2).eq_ignore_ascii_case(b"off") => return Reach::Unsupported,
+            "swapdb" | "sync" => return Reach::Unsupported,
+            "cluster|countkeysinslot" | "cluster|getkeysinslot" => {
+                return parse_slot(request.arg(2)).map_or(Reach::Keyless, Reach::of_slot);
+            }
+            "key.watch" if required_keys(entry, request).any(|it| is_spread(&it.target)) => return Reach::EachGroup,
             // The engine picks a number that puts the key into the prefix's group.
             "key.seq" => return Reach::of_key(request.arg(1)),
             "read" => return unwrap_read(request).map_or(Reach::Keyless, |(_, entry, inner)| Reach::of(entry, inner)),
@@ -92,7 +96,7 @@ impl Reach {
             guard::inner_command(entry, request).map_or(Reach::Keyless, |(entry, inner)| Reach::of(entry, inner));
         required_keys(entry, request).fold(guarded, |reach, required| {
             reach.and(match required.target {
-                KeyTarget::Prefix(prefix) if hash_tag(prefix).len() == prefix.len() => Reach::AnyKey,
+                _ if is_spread(&required.target) => Reach::Keys(Span { first: 0, lowest: 0, highest: SLOTS - 1 }),
                 KeyTarget::Key(name) | KeyTarget::Prefix(name) => Reach::of_key(name),
             })
         })
@@ -106,7 +110,10 @@ impl Reach {
         let mut reach = watched.iter().fold(Reach::Keyless, |reach, watched| reach.and(Reach::of_key(watched.key())));
         let mut needs_root = false;
         for (entry, request) in queued.filter_map(|request| Some((table::find_for_request(request)?, request))) {
-            needs_root |= entry.route == Route::Alone && !runs_script(entry);
+            if matches!(entry.full_name.as_str(), "client|pause" | "client|unpause" | "client|unblock") {
+                return Reach::Unsupported;
+            }
+            needs_root |= runs_without_keys(entry);
             reach = reach.and(Reach::of(entry, request));
         }
         if needs_root && reach != Reach::Keyless { Reach::Unsupported } else { reach }
@@ -133,16 +140,44 @@ impl Reach {
             Reach::Keyless => true,
             Reach::Keys(span) => span.is_within(slots),
             Reach::EachGroup => !slots.is_empty(),
-            Reach::AnyKey | Reach::Unsupported => false,
+            Reach::Unsupported => false,
         }
     }
+}
+
+/// Whether the keys may be in any slot.
+fn is_spread(target: &KeyTarget<'_>) -> bool {
+    matches!(target, KeyTarget::Prefix(prefix) if hash_tag(prefix).len() == prefix.len())
+}
+
+fn runs_without_keys(entry: &CommandEntry) -> bool {
+    entry.route == Route::Alone
+        && entry.command.handler.key_handler().is_none()
+        && !runs_script(entry)
+        && entry.full_name != "client|caching"
+}
+
+/// Names the command that keeps these from running as one atomic operation, and the reason.
+pub fn refusal<'a>(mut requests: impl Iterator<Item = Request<'a>>) -> CommandError {
+    let explain = |request| {
+        let entry = table::find_for_request(request)?;
+        let reason = match Reach::of(entry, request) {
+            Reach::EachGroup => "goes from group to group, so it cannot be part of MULTI or a script",
+            Reach::Unsupported => "needs all data in one group",
+            _ if runs_without_keys(entry) => "runs in other groups than this transaction; send it outside MULTI",
+            Reach::Keyless | Reach::Keys(_) => return None,
+        };
+        Some(CommandError::bytes(
+            [UNSUPPORTED.as_bytes(), format!(": '{}' {reason}", entry.full_name).as_bytes()].concat(),
+        ))
+    };
+    requests.find_map(explain).unwrap_or(UNSUPPORTED)
 }
 
 /// A script may use keys that it has not declared.
 pub fn admit_to_script(client: &Client, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
     match client.slots().map_or(Reach::Keyless, |_| Reach::of(entry, request)) {
-        Reach::EachGroup | Reach::Unsupported => Err(UNSUPPORTED),
-        Reach::AnyKey => Err(CROSS_SLOT),
+        Reach::EachGroup | Reach::Unsupported => Err(refusal([request].into_iter())),
         Reach::Keyless | Reach::Keys(_) => Ok(()),
     }
 }

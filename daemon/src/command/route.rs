@@ -24,7 +24,7 @@ impl Route {
         let (name, subcommand) = full_name.split_once('|').unwrap_or((full_name, ""));
         match (name, subcommand) {
             ("client", "tracking" | "trackinginfo" | "caching" | "getredir" | "pause" | "unpause" | "unblock")
-            | ("cluster", "status" | "invite" | "lead" | "remove")
+            | ("cluster", "status" | "invite" | "lead" | "remove" | "countkeysinslot" | "getkeysinslot")
             | ("sentinel", "failover")
             | ("script", "exists" | "show" | "kill" | "debug")
             | ("function", "kill" | "stats") => Route::Alone,

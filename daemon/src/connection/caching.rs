@@ -89,10 +89,19 @@ impl Session {
         // If this fails, leadership is lost again and the session will move on.
         let _ = started.await;
         // A target that has not arrived yet empties its cache when it does.
-        if tracker.mode.redirect == 0 || self.registry().find(tracker.mode.redirect).is_some() {
+        let has_target = tracker.mode.redirect == 0 || self.registry().find(tracker.mode.redirect).is_some();
+        // Only the client's node knows whether a data group has had a session before.
+        if has_target && self.shared().group.is_none() {
             self.shared().tracking.invalidate(&tracker, None, &[]);
         }
         self.set_caching(Some(Caching { tracker, scope }));
+    }
+
+    /// Sets whether CLIENT CACHING applies to the next command.
+    pub fn set_next_caching(&self, applies: bool) {
+        self.caching
+            .iter()
+            .for_each(|it| it.scope.set(if applies { OverrideScope::Next } else { OverrideScope::Unset }));
     }
 
     /// Invalidates `keys` again after the reply to a blocking read, because their first

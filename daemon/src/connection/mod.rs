@@ -29,6 +29,7 @@ pub mod tracking;
 pub mod transactions;
 pub mod transport;
 mod users;
+pub mod wait_lines;
 pub mod watches;
 
 pub use self::session::{MigratedSession, ReplyMode, Session};

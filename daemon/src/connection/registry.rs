@@ -43,6 +43,10 @@ impl ClientFlags {
     pub const LINKED: ClientFlags = ClientFlags(1 << 18);
     /// Another client has redirected its invalidations to this one.
     pub const REDIRECT_TARGET: ClientFlags = ClientFlags(1 << 19);
+    /// The client is connected to `slot-port`.
+    pub const SLOT_PORT: ClientFlags = ClientFlags(1 << 20);
+    /// The client has sent CLIENT ORDER SLOT.
+    pub const SLOT_ORDER: ClientFlags = ClientFlags(1 << 21);
     /// The client has announced that its SYNC is only for an RDB file.
     pub const WANTS_SNAPSHOT: ClientFlags = ClientFlags(1 << 24);
 }
@@ -141,6 +145,10 @@ impl ClientInfo {
     /// Sets the number of keys that the client watches with WATCH.
     pub fn set_watched_keys(&self, count: usize) {
         self.watched_keys.store(count, Ordering::Relaxed);
+    }
+
+    pub fn orders_by_slot(&self) -> bool {
+        self.has(ClientFlags::SLOT_ORDER) || self.has(ClientFlags::SLOT_PORT)
     }
 
     pub fn is_monitor(&self) -> bool {

@@ -409,6 +409,7 @@ impl Session {
         self.info().set_name(b"");
         self.info().set(ClientFlags::NO_EVICT, false);
         self.info().set(ClientFlags::NO_TOUCH, false);
+        self.info().set(ClientFlags::SLOT_ORDER, false);
     }
 
     /// Interactive transactions of this connection.

@@ -104,6 +104,7 @@ pub struct Shared {
     pub tracking: Arc<Tracking>,
     pub pauses: Pauses,
     pub monitors: Monitors,
+    pub wait_lines: super::wait_lines::WaitLines,
     pub replica: Replica,
     pub transactions: OpenTransactions,
     /// The connections that `CALLS` has taken over.
@@ -210,6 +211,7 @@ impl Shared {
             lock_sessions: Arc::default(),
             pauses: Pauses::default(),
             monitors: Monitors::default(),
+            wait_lines: Default::default(),
             replica: Replica::default(),
             transactions: OpenTransactions::default(),
             library_clients: Default::default(),

@@ -110,7 +110,7 @@ impl Session {
             key: keys.bytes().to_vec(),
             is_prefix: matches!(keys, WatchKeys::Prefix(_)),
             limit_bytes: options.limit_bytes,
-            progress: from,
+            progress: from.max(CommitTs(self.shared().group.is_some().into())),
             has_ended: false,
         };
         self.watches.add(Some(watch), saved, &self.server, &self.connection.info);

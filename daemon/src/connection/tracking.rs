@@ -34,6 +34,8 @@ const CHANNEL: &[u8] = b"__redis__:invalidate";
 pub const FLUSH_MARK: u64 = u64::MAX;
 /// Number of stripes of the tracking table, to reduce lock contention.
 const STRIPES: usize = 64;
+/// More invalidations than this, waiting for the root group, become one of all keys.
+const REDIRECTED_MAX: usize = 4096;
 
 /// A client's tracking options.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -57,6 +59,8 @@ pub struct Tracker {
     pub mode: TrackingOptions,
     /// The redirect target has disconnected.
     is_broken: AtomicBool,
+    /// Set in a data group, which does not know the redirect target: the invalidations to pass on.
+    redirected: Option<Mutex<Vec<Vec<Vec<u8>>>>>,
 }
 
 impl fmt::Debug for Tracker {
@@ -66,6 +70,10 @@ impl fmt::Debug for Tracker {
 }
 
 impl Tracker {
+    pub fn take_redirected(&self) -> Vec<Vec<Vec<u8>>> {
+        self.redirected.as_ref().map(|all| std::mem::take(&mut *all.lock())).unwrap_or_default()
+    }
+
     pub fn is_broken(&self) -> bool {
         self.is_broken.load(Ordering::Relaxed)
     }
@@ -125,7 +133,9 @@ impl Tracking {
         mode: TrackingOptions,
         client: &Client,
     ) -> (Arc<Tracker>, Pending<()>) {
-        let tracker = Arc::new(Tracker { client: Arc::clone(info), mode, is_broken: AtomicBool::new(false) });
+        let redirected = (mode.redirect != 0 && client.slots().is_some_and(|it| !it.is_empty())).then(Mutex::default);
+        let tracker =
+            Arc::new(Tracker { client: Arc::clone(info), mode, redirected, is_broken: AtomicBool::new(false) });
         let mut is_following = self.is_following.lock();
         self.remove(info.id);
         self.trackers.write().insert(info.id, Arc::clone(&tracker));
@@ -269,6 +279,13 @@ impl Tracking {
             }
             &permitted
         };
+        if let Some(mut all) = tracker.redirected.as_ref().map(Mutex::lock) {
+            all.push(keys.iter().map(|key| key.to_vec()).collect());
+            if all.len() > REDIRECTED_MAX {
+                *all = vec![Vec::new()];
+            }
+            return tracker.client.mailbox.wake();
+        }
         let redirect = tracker.mode.redirect;
         let other = (redirect != 0).then(|| self.registry.find(redirect));
         let target = match &other {

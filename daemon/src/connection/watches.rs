@@ -6,11 +6,10 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::ring::hash_tag;
 use corering_engine::runtime::{Executor, TaskClass};
 use corering_engine::{CommitTs, Error, Keyspace, Kind, Watch, WatchEvent, WatchKeys, WatchOptions, What};
 use corering_resp::{Protocol, Reply};
@@ -32,6 +31,7 @@ pub struct SavedWatch {
     pub key: Vec<u8>,
     pub is_prefix: bool,
     pub limit_bytes: u64,
+    /// In a data group, zero stands for the split that created the group.
     pub progress: CommitTs,
     /// The client was told of its end.
     pub has_ended: bool,
@@ -80,12 +80,10 @@ impl Watches {
     pub fn resume(&mut self, mut saved: SavedWatch, thread: &ServerThread, client: &Arc<ClientInfo>) {
         let keys = if saved.is_prefix { WatchKeys::Prefix } else { WatchKeys::One }(saved.key.clone());
         let options = WatchOptions { from: Some(saved.progress), limit_bytes: saved.limit_bytes };
-        let (client_of_group, key) = (&thread.client, &saved.key);
-        let is_spread = saved.is_prefix && client_of_group.slots().is_some() && hash_tag(key).len() == key.len();
-        let resume = || match client_of_group.owns(key) && !is_spread {
-            true => client_of_group.watch(saved.keyspace, keys, options),
-            // A split has given the keys to a group whose log starts later.
-            false => Err(Error::Compacted { oldest: saved.progress }),
+        // The group's log also has the earlier changes of keys that a split has given away.
+        let resume = || match saved.progress == CommitTs::ZERO && thread.shared.group.is_some() {
+            true => thread.client.watch_since_split(saved.keyspace, keys.into(), saved.limit_bytes),
+            false => thread.client.watch(saved.keyspace, keys, options),
         };
         let watch = match (!saved.has_ended).then(resume) {
             Some(Ok(watch)) => Some(watch),
@@ -96,7 +94,14 @@ impl Watches {
                 None
             }
         };
+        let reports = watch.is_some() && thread.client.slots().is_some();
+        let id = saved.id;
         self.add(watch, saved, thread, client);
+        if reports {
+            let (open, executor) = (Rc::downgrade(&self.all[&id]), Rc::clone(&thread.executor));
+            let task = report_catch_up(open, thread.client.opened_at(), executor, Arc::clone(client));
+            thread.executor.spawn(TaskClass::Foreground, Box::pin(task));
+        }
     }
 
     pub fn remove(&mut self, id: u64, client: &ClientInfo) -> bool {
@@ -118,6 +123,14 @@ impl Watches {
     pub fn progress(&self, id: u64) -> Option<CommitTs> {
         self.all.get(&id).map(|open| open.progress())
     }
+}
+
+/// Wakes the session once the watch has passed all splits, so that its node learns of that.
+async fn report_catch_up(open: Weak<OpenWatch>, at: CommitTs, executor: Rc<dyn Executor>, client: Arc<ClientInfo>) {
+    while open.upgrade().is_some_and(|open| open.progress() < at && !open.has_ended.get()) {
+        executor.sleep(4 * POLL_INTERVAL).await;
+    }
+    client.mailbox.wake();
 }
 
 async fn forward_events(open: Rc<OpenWatch>, executor: Rc<dyn Executor>, client: Arc<ClientInfo>, is_node: bool) {

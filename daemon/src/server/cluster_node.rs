@@ -49,7 +49,13 @@ fn advertised_addresses(settings: &Settings) -> Result<AdvertisedAddresses, Fail
     // Prefer an address that other hosts can reach to a loopback address.
     names.sort_by_key(|name| super::sockets::is_loopback_name(name));
     let host = settings.announce.clone().or_else(|| names.first().map(|name| (*name).to_owned()));
-    Ok(AdvertisedAddresses { host, port: settings.port, cluster_port, is_reader: settings.is_learner })
+    Ok(AdvertisedAddresses {
+        host,
+        port: settings.port,
+        cluster_port,
+        slot_port: settings.slot_port,
+        is_reader: settings.is_learner,
+    })
 }
 
 pub fn shared_secret(settings: &Settings) -> Result<Option<SharedSecret>, Failure> {
@@ -149,7 +155,7 @@ struct NodeLoop<'a> {
 fn start_threads(program: &mut ProcessState, node: &Arc<Node>) -> Result<(NodeThreads, String), Failure> {
     let options = program.settings.engine_options();
     let count = options.shards.or(options.new_shards).unwrap_or(1);
-    let sockets = Sockets::bind(&program.listen_settings(), count)?;
+    let sockets = Sockets::bind_for_node(&program.listen_settings(), count)?;
     program.identity.port = sockets.port;
     let clock = node.group.clock().unwrap_or_else(|| node.machine.clock());
     let engine = Engine::placeholder(Arc::clone(&node.machine) as _, clock);

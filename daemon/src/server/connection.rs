@@ -352,6 +352,10 @@ pub async fn run_deferred(
             }
             return;
         }
+        if session.tracks() {
+            // An invalidation during the wait has ended the tracking of its key.
+            crate::command::admin::tracking::track_reads(session, entry, request, Origin::Queued);
+        }
         run::start(session, entry, request)
     };
     let outcome = match started {

@@ -172,6 +172,8 @@ impl ShardServer {
             stats.connections.add(1);
         }
         info.set(ClientFlags::UNIX_SOCKET, is_unix);
+        let is_at_slot_port = matches!(stream.local(), Address::Tcp(local) if Some(local.port()) == settings.slot_port);
+        info.set(ClientFlags::SLOT_PORT, is_at_slot_port);
         let tls = if is_unix { None } else { self.thread.shared.tls.load_full() };
         self.serve(info, Transport::new(stream, tls), None);
     }

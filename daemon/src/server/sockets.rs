@@ -65,6 +65,20 @@ impl Sockets {
         Ok(sockets)
     }
 
+    /// Like [`Sockets::bind`], with the slot port.
+    pub fn bind_for_node(settings: &Settings, shards: u16) -> Result<Sockets, Failure> {
+        let mut sockets = Sockets::bind(settings, shards)?;
+        if let Some(port) = settings.slot_port {
+            if port == sockets.port {
+                return Err(Failure::usage("slot-port must differ from port"));
+            }
+            let more = Sockets::bind(&Settings { port, unixsocket: None, ..settings.clone() }, shards)?;
+            sockets.shards.iter_mut().zip(more.shards).for_each(|(shard, more)| shard.extend(more));
+            sockets.addresses.extend(more.addresses);
+        }
+        Ok(sockets)
+    }
+
     fn bind_tcp(&mut self, address: SocketAddr, options: TcpOptions, is_optional: bool) -> Result<(), Failure> {
         let Some(bound) =
             bind_with_retry(address, is_optional, || BoundSocket::tcp(address, self.shards.len(), options))?

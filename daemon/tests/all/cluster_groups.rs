@@ -71,7 +71,7 @@ fn check_locks_and_messages(holder: &mut Client, other: &mut Client, session: &s
         assert!(other.cmd(&format!("LOCK.ACQUIRE {tag} BLOCK")).as_array().is_some());
         until("the ephemeral key is gone", || other.integer(&format!("EXISTS {{{tag}}}owner")) == 0);
     }
-    expect(holder, "KEY.WATCH a => 1 …\nKEY.WATCH {b} PREFIX => 2 …\nKEY.WATCH b PREFIX => CROSSSLOT…");
+    expect(holder, "KEY.WATCH a => 1 …\nKEY.WATCH {b} PREFIX => 2 …\nKEY.WATCH b PREFIX FROM 1 => COMPACTED…");
     other.ok("SET {b}watched 1");
     assert!(text(&holder.reply().unwrap()).starts_with("key-change 2 "));
     expect(
@@ -249,7 +249,7 @@ fn commands_scripts_and_transactions_are_atomic_over_groups() {
 /// For each type, commands in which every `#` is a random key.
 const TEMPLATES: [&str; 6] = [
     "MSET # ab # bc # 7|MSETNX # x # y|MGET # # #|BITOP XOR # # #|LCS # #|INCR #|RENAMENX # #|TOUCH # #|GET #",
-    "RPUSH # 3 1 2|LMOVE # # RIGHT LEFT|LMOVE # # UP LEFT|BRPOPLPUSH # # 0.01|LMPOP 2 # # RIGHT COUNT 2|BRPOP # # 0.01|SORT # STORE #|LRANGE # 0 -1",
+    "RPUSH # 3 1 2|LMOVE # # RIGHT LEFT|LMOVE # # UP LEFT|BRPOPLPUSH # # 0.01|LMPOP 2 # # RIGHT COUNT 2|BRPOP # # 0.01|SORT # STORE #|SORT # BY weight* GET hash*->f GET weight*|MSET weight1 9 weight3 5|HSET hash2 f v|LRANGE # 0 -1",
     "SADD # 1 2|SADD # 2 3|SMOVE # # 2|SINTERSTORE # # #|SDIFFSTORE # # #|SINTERCARD 2 # #|SUNION # #|SMEMBERS #",
     "ZADD # 1 x 2.5 y|ZUNIONSTORE # 2 # # WEIGHTS 2 3|ZINTER 2 # # WITHSCORES|ZRANGESTORE # # 0 0|BZPOPMIN # # 0.01|ZMPOP 2 # # MAX",
     "PFADD # x y|PFADD # z|PFMERGE # # #|PFCOUNT # #",

@@ -14,6 +14,7 @@ mod cluster_consensus;
 mod cluster_exactly_once;
 mod cluster_failover;
 mod cluster_forwarding;
+mod cluster_group_clients;
 mod cluster_groups;
 mod cluster_history;
 mod cluster_maintenance;

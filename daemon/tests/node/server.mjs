@@ -1,6 +1,7 @@
 // Starts the program that CORERING_TEST_SERVER names on a free port and a new directory, and ends it after the tests of a file.
 
 import { spawn } from "node:child_process";
+import { once } from "node:events";
 import { existsSync, mkdtempSync, openSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -9,7 +10,22 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 const PATIENCE_MS = 60_000;
 
-export const serve = async () => (await start()).port;
+export const serve = async () => (process.env.CORERING_TEST_ROLE === "grown" ? await grown(1) : (await start()).port);
+
+// Returns the port of one of these nodes, which have four groups.
+export async function grown(nodes) {
+    const script = join(process.env.CORERING_TEST_ROOT, "daemon/tests/redis_py/grown.py");
+    const cluster = spawn("python3", [script, `${nodes}`], { stdio: ["pipe", "pipe", "inherit"] });
+    const ended = once(cluster, "exit");
+    after(async () => {
+        cluster.stdin.end();
+        await ended;
+        setTimeout(() => process.exit(), 1000).unref();
+    });
+    const [ports] = await Promise.race([once(cluster.stdout, "data"), ended]);
+    if (!Buffer.isBuffer(ports)) throw new Error("the cluster does not start");
+    return Number.parseInt(`${ports}`, 10);
+}
 
 // `atEnd` registers the cleanup.
 export async function start(flags = [], atEnd = after) {

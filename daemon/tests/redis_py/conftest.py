@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import grown
 import pytest
 import redis
 
@@ -16,6 +17,10 @@ SERVER = os.environ["CORERING_TEST_SERVER"]
 @pytest.fixture
 def port(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[int]:
     """Of a new server, which gets the test module's `FLAGS`, too."""
+    if os.environ.get("CORERING_TEST_ROLE") == "grown":
+        with grown.running(tmp_path, 1, getattr(request.module, "FLAGS", [])) as ports:
+            yield ports[0]
+        return
     port_file = tmp_path / "port"
     arguments = ["--dir", str(tmp_path / "data"), "--shards", "2", "--port", "0", "--port-file", str(port_file)]
     arguments += getattr(request.module, "FLAGS", [])

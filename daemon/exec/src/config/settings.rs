@@ -167,6 +167,7 @@ pub struct Settings {
     pub join: Option<String>,
     /// Port for connections from other nodes; `None`: `port` + 10,000.
     pub cluster_port: Option<u16>,
+    pub slot_port: Option<u16>,
     /// The host that this node advertises to others.
     pub announce: Option<String>,
     /// A failed leader is replaced within about this time.
@@ -257,6 +258,7 @@ impl Default for Settings {
             shutdown_timeout: Duration::from_secs(10),
             join: None,
             cluster_port: None,
+            slot_port: None,
             announce: None,
             failover: Duration::from_millis(700),
             zone: String::new(),

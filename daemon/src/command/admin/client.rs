@@ -53,6 +53,9 @@ const SUBCOMMANDS: &[Command] = &[
     sub("no-touch", 3, "7.2.0", BASE, Handler::Immediate(no_touch))
         .usage("(ON|OFF)")
         .summary("Stops or resumes counting the connection's reads as accesses for eviction."),
+    sub("order", -2, "0.2.0", BASE.or(Flags::NO_MULTI), Handler::Immediate(order))
+        .usage("[STRICT | SLOT]")
+        .summary("Sets or returns whether a pipeline keeps its order only within each hash slot, so that groups run it at once."),
     sub("pause", -3, "3.0.0", ADMIN, Handler::Immediate(pauses::pause))
         .usage("<timeout> [WRITE|ALL]")
         .summary("Suspends all client commands, or only writes, for the given number of milliseconds."),
@@ -89,7 +92,7 @@ const SUBCOMMANDS: &[Command] = &[
 ];
 
 fn id(session: &mut Session, _: Request<'_>) -> CommandResult {
-    let id = session.info().id;
+    let id = session.info().id.wrapping_sub(session.id_offset());
     session.reply().integer(id as i64);
     Ok(())
 }
@@ -150,6 +153,25 @@ fn no_touch(session: &mut Session, request: Request<'_>) -> CommandResult {
     Ok(())
 }
 
+fn order(session: &mut Session, request: Request<'_>) -> CommandResult {
+    let is_by_slot = match (request.len(), request.arg(2).to_ascii_lowercase().as_slice()) {
+        (2, _) => {
+            let name = if session.info().orders_by_slot() { "slot" } else { "strict" };
+            session.reply().bulk(name.as_bytes());
+            return Ok(());
+        }
+        (3, b"slot") => true,
+        (3, b"strict") if session.info().has(ClientFlags::SLOT_PORT) => {
+            return Err(CommandError::fixed("ERR connections to slot-port always order by slot"));
+        }
+        (3, b"strict") => false,
+        _ => return Err(CommandError::SYNTAX),
+    };
+    session.info().set(ClientFlags::SLOT_ORDER, is_by_slot);
+    session.reply().ok();
+    Ok(())
+}
+
 fn reply(session: &mut Session, request: Request<'_>) -> CommandResult {
     match request.arg(2).to_ascii_lowercase().as_slice() {
         b"on" => {
@@ -176,7 +198,8 @@ fn unblock(session: &mut Session, request: Request<'_>) -> CommandResult {
         _ => return Err(CommandError::fixed("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
     };
     let id = integer(request.arg(2))?;
-    let unblocked = u64::try_from(id).is_ok_and(|id| session.shared().services.blocked_clients.unblock(id, outcome));
+    let unblocked = u64::try_from(id)
+        .is_ok_and(|id| session.shared().services.blocked_clients.unblock(id + session.id_offset(), outcome));
     session.reply().integer(i64::from(unblocked));
     Ok(())
 }

@@ -7,10 +7,11 @@ use corering_cluster::groups::status::GroupReport;
 use corering_cluster::status::{Cluster, ClusterReport, NodeRole};
 use corering_engine::raft::Algorithm;
 use corering_engine::runtime::LocalFuture;
-use corering_engine::slots::SLOTS;
+use corering_engine::slots::{SLOTS, SlotRange};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request};
 
+use super::slot_map::{Primary, primaries};
 use crate::connection::session::Session;
 
 pub(super) fn cluster(session: &Session) -> Result<&Arc<dyn Cluster>, CommandError> {
@@ -159,9 +160,13 @@ fn write_group(reply: &mut Reply<'_>, GroupReport { slots, leader, voters, table
 
 pub fn info(session: &mut Session, _: Request<'_>) -> CommandResult {
     let report = cluster(session)?.report();
+    let size = primaries(&**cluster(session)?, &report).map_or(1, |all| all.len());
+    let failed =
+        report.groups.iter().filter(|it| it.leader.is_none()).fold(0, |sum, it| SLOTS.min(sum + it.slots.len()));
+    let ok = SLOTS - failed;
     let text = format!(
-        "cluster_state:{state}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{SLOTS}\r\ncluster_slots_pfail:0\r\n\
-         cluster_slots_fail:0\r\ncluster_known_nodes:{}\r\ncluster_size:1\r\ncluster_current_epoch:{term}\r\n\
+        "cluster_state:{state}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{ok}\r\ncluster_slots_pfail:0\r\n\
+         cluster_slots_fail:{failed}\r\ncluster_known_nodes:{}\r\ncluster_size:{size}\r\ncluster_current_epoch:{term}\r\n\
          cluster_my_epoch:{term}\r\n",
         report.nodes.len(),
         state = if report.leader().is_some() { "ok" } else { "fail" },
@@ -179,37 +184,46 @@ pub fn my_id(session: &mut Session, _: Request<'_>) -> CommandResult {
 
 pub fn nodes(session: &mut Session, _: Request<'_>) -> CommandResult {
     let report = cluster(session)?.report();
-    session.reply().verbatim("txt", format_nodes(&report).as_bytes());
+    let text = format_nodes(&report, primaries(&**cluster(session)?, &report));
+    session.reply().verbatim("txt", text.as_bytes());
     Ok(())
 }
 
 pub fn replicas(session: &mut Session, request: Request<'_>) -> CommandResult {
     let report = cluster(session)?.report();
-    match report.nodes.iter().find(|node| node.id.as_bytes() == request.arg(2)) {
+    let text = format_nodes(&report, primaries(&**cluster(session)?, &report));
+    let with_id_at =
+        |at| text.lines().filter(move |line| line.split(' ').nth(at).map(str::as_bytes) == Some(request.arg(2)));
+    match with_id_at(0).next() {
         None => return Err(CommandError::bytes([b"ERR Unknown node ", request.arg(2)].concat())),
-        Some(node) if node.role != NodeRole::Leader => {
+        Some(line) if line.split(' ').nth(2).is_some_and(|flags| flags.contains("slave")) => {
             return Err(CommandError::fixed("ERR The specified node is not a master"));
         }
         Some(_) => {}
     }
-    let (text, mut reply) = (format_nodes(&report), session.reply());
-    let followers = text.lines().zip(&report.nodes).filter(|(_, node)| node.role != NodeRole::Leader);
-    reply.array(followers.clone().count());
-    followers.for_each(|(line, _)| reply.bulk(line.as_bytes()));
+    let mut reply = session.reply();
+    reply.array(with_id_at(3).count());
+    with_id_at(3).for_each(|line| reply.bulk(line.as_bytes()));
     Ok(())
 }
 
 /// Formats one line per node, as in Redis's `nodes.conf`.
-fn format_nodes(report: &ClusterReport) -> String {
-    let leader = report.leader().map_or("-", |node| &node.id);
+fn format_nodes(report: &ClusterReport, primaries: Option<Vec<Primary>>) -> String {
+    let (leader, primaries) = (report.leader().map_or("-", |node| &node.id), primaries.unwrap_or_default());
     let mut text = String::new();
     for node in &report.nodes {
         let cluster_port = node.cluster_address.rsplit_once(':').map_or("0", |(_, port)| port);
         let own = if node.id == report.own_id { "myself," } else { "" };
-        let (role, of, slots) = match node.role {
-            NodeRole::Leader => ("master", "-", format!(" 0-{}", SLOTS - 1)),
-            NodeRole::Voter | NodeRole::Learner => ("slave", leader, String::new()),
+        let listed = primaries
+            .iter()
+            .find_map(|of| Some((of, of.replicas.iter().chain([&of.node]).find(|it| it.id == node.id)?)));
+        let (node, role, of, slots): (_, _, &str, &[SlotRange]) = match listed {
+            Some((of, node)) if of.node.id == node.id => (node, "master", "-", &of.slots),
+            Some((of, node)) => (node, "slave", &of.node.id, &[]),
+            None if node.role == NodeRole::Leader => (node, "master", "-", &[SlotRange::ALL]),
+            None => (node, "slave", leader, &[]),
         };
+        let slots = String::from_iter(slots.iter().map(|slots| format!(" {slots}")));
         let (id, address, term) = (&node.id, &node.address, report.term);
         let (failed, link) = if report.is_up(node) { ("", "connected") } else { (",fail", "disconnected") };
         let _ = writeln!(text, "{id} {address}@{cluster_port} {own}{role}{failed} {of} 0 0 {term} {link}{slots}");
@@ -237,7 +251,7 @@ mod tests {
         let nodes = vec![node("1", NodeRole::Leader), node("2", NodeRole::Voter)];
         let report = ClusterReport { own_id: "1".to_owned(), term: 3, nodes, ..ClusterReport::default() };
         assert_eq!(
-            format_nodes(&report),
+            format_nodes(&report, None),
             "1 10.0.0.1:6380@16380 myself,master - 0 0 3 connected 0-16383\n\
              2 10.0.0.2:6380@16380 slave 1 0 0 3 connected\n"
         );

@@ -34,6 +34,7 @@ const fn disabled_row(name: &'static str, arity: i32, since: &'static str, flags
 }
 
 const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
+const SLOT_SCAN: &str = "O(N) where N is the number of keys in the slot's group";
 const NO_REPLICATION: &str = "This server does not support Redis replication to other servers.";
 
 pub const COMMANDS: &[Command] = &[
@@ -74,29 +75,29 @@ const CLUSTER: &[Command] = &[
     disabled_row("addslotsrange", -4, "7.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
     disabled_row("bumpepoch", 2, "3.0.0", NODE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster administration is not supported."),
     disabled_row("count-failure-reports", 3, "3.0.0", ADMIN_STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster administration is not supported."),
-    disabled_row("countkeysinslot", 3, "3.0.0", STALE).summary("Returns an error: Redis Cluster administration is not supported."),
+    server_row("countkeysinslot", 3, "3.0.0", STALE, Handler::Async(slots::keys_in_slot)).usage("<slot>").complexity(SLOT_SCAN).summary("Returns the number of keys in a hash slot, on a cluster node."),
     disabled_row("delslots", -3, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
     disabled_row("delslotsrange", -4, "7.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
     disabled_row("failover", -2, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported. See CLUSTER LEAD."),
     disabled_row("flushslots", 2, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
     disabled_row("forget", 3, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported. See CLUSTER REMOVE."),
-    disabled_row("getkeysinslot", 4, "3.0.0", STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster administration is not supported."),
+    server_row("getkeysinslot", 4, "3.0.0", STALE, Handler::Async(slots::keys_in_slot)).tips(NONDETERMINISTIC).usage("<slot> <count>").complexity(SLOT_SCAN).summary("Returns keys of a hash slot, on a cluster node."),
     server_row("info", 2, "3.0.0", STALE, Handler::Immediate(cluster::info)).tips(NONDETERMINISTIC).summary("Returns the state of the cluster, if this server is a cluster node."),
     server_row("keyslot", 3, "3.0.0", STALE, Handler::Immediate(slots::keyslot)).usage("<key>").summary("Returns the hash slot of a key, on a cluster node."),
     disabled_row("links", 2, "7.0.0", STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster administration is not supported."),
     disabled_row("meet", -4, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported. See CLUSTER INVITE."),
     server_row("myid", 2, "3.0.0", STALE, Handler::Immediate(cluster::my_id)).summary("Returns the ID of the cluster's leader, if this server is a cluster node."),
-    server_row("myshardid", 2, "7.2.0", STALE, Handler::Immediate(slots::my_shard_id)).tips(NONDETERMINISTIC).summary("Returns the ID of the only Redis Cluster shard, on a cluster node."),
+    server_row("myshardid", 2, "7.2.0", STALE, Handler::Immediate(slots::my_shard_id)).tips(NONDETERMINISTIC).summary("Returns the ID of this node's Redis Cluster shard."),
     server_row("nodes", 2, "3.0.0", STALE, Handler::Immediate(cluster::nodes)).tips(NONDETERMINISTIC).summary("Returns the nodes of the cluster, if this server is one of them."),
-    server_row("replicas", 3, "5.0.0", ADMIN_STALE, Handler::Immediate(cluster::replicas)).tips(NONDETERMINISTIC).usage("<node-id>").summary("Returns the followers of the leader, on a cluster node."),
+    server_row("replicas", 3, "5.0.0", ADMIN_STALE, Handler::Immediate(cluster::replicas)).tips(NONDETERMINISTIC).usage("<node-id>").summary("Returns the replicas of a primary, on a cluster node."),
     disabled_row("replicate", 3, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
     disabled_row("reset", -2, "3.0.0", RESET).summary("Returns an error: Redis Cluster administration is not supported."),
     disabled_row("saveconfig", 2, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
     disabled_row("set-config-epoch", 3, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
     disabled_row("setslot", -4, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
-    server_row("shards", 2, "7.0.0", STALE.or(Flags::LOADING), Handler::Async(slots::shards)).tips(NONDETERMINISTIC).summary("Returns one shard with all slots and all nodes, on a cluster node."),
-    server_row("slaves", 3, "3.0.0", ADMIN_STALE, Handler::Immediate(cluster::replicas)).tips(NONDETERMINISTIC).usage("<node-id>").summary("Returns the followers of the leader, on a cluster node."),
-    server_row("slots", 2, "3.0.0", STALE.or(Flags::LOADING), Handler::Async(slots::slots)).tips(NONDETERMINISTIC).summary("Returns one slot range with the leader and its live followers, on a cluster node."),
+    server_row("shards", 2, "7.0.0", STALE.or(Flags::LOADING), Handler::Async(slots::shards)).tips(NONDETERMINISTIC).summary("Returns each primary with its slots and replicas, on a cluster node."),
+    server_row("slaves", 3, "3.0.0", ADMIN_STALE, Handler::Immediate(cluster::replicas)).tips(NONDETERMINISTIC).usage("<node-id>").summary("Returns the replicas of a primary, on a cluster node."),
+    server_row("slots", 2, "3.0.0", STALE.or(Flags::LOADING), Handler::Async(slots::slots)).tips(NONDETERMINISTIC).summary("Returns each slot range with its primary and live replicas, on a cluster node."),
     server_row("start", -2, "0.1.0", CLUSTER_ADMIN, Handler::Async(cluster::start)).usage("[CONSENSUS RAFT|PAXOS]").summary("Creates a cluster with this database as its first replica. Returns an invitation for other nodes."),
     server_row("invite", 2, "0.1.0", CLUSTER_ADMIN, Handler::Immediate(cluster::invite)).summary("Returns an invitation for another node to join, valid for one hour."),
     server_row("status", 2, "0.1.0", STALE, Handler::Immediate(cluster::status)).tips(NONDETERMINISTIC).summary("Returns the nodes, with the role of each and its replication lag in log entries."),

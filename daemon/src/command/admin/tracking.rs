@@ -32,7 +32,13 @@ pub fn track_reads(session: &Session, entry: &CommandEntry, request: Request<'_>
     let tracking = &session.shared().tracking;
     for keys in entry.command.keys {
         for position in keys.positions(request) {
-            tracking.record_read(session.info().id, session.client(), session.keyspace(), request.arg(position));
+            match request.arg(position) {
+                key if session.client().owns(key) => {
+                    tracking.record_read(session.info().id, session.client(), session.keyspace(), key)
+                }
+                // This leader will not see it change, so the client must not keep it.
+                key => tracking.invalidate(&caching.tracker, None, &[key]),
+            }
         }
     }
 }

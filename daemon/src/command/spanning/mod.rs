@@ -4,9 +4,11 @@
 //! commit has had no effect, and runs again.
 //! Leaves to `corering_groups`: the protocol. To the caller: permissions, which participants trust.
 
+pub mod blocking;
 mod interactive;
 pub mod participant;
 mod parts;
+mod pieces;
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -25,9 +27,9 @@ use corering_groups::{CallError, GroupId, SlotMap, Transaction};
 use corering_resp::Request;
 
 use self::participant::Message;
+use super::admin::pauses::wait_until_unpaused;
 use super::admit::{Origin, admit};
 use super::reach::{CROSS_SLOT, Reach};
-use super::route::{Route, route};
 use super::script_scheduler::ScriptScheduler;
 use super::spec::Flags;
 use super::table::{self, CommandEntry};
@@ -35,8 +37,6 @@ use crate::connection::Session;
 
 /// After this many conflicts, an attempt first reserves its groups.
 const CONFLICTS_MAX: u32 = 3;
-/// The interval at which a blocking command on several groups looks at its keys.
-const BLOCKED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const CONFLICT: CommandError = CommandError::fixed("TRYAGAIN the keys are held or keep changing; nothing was written");
 const UNAVAILABLE: CommandError = CommandError::fixed("CLUSTERDOWN a group has no leader; nothing was written");
@@ -213,35 +213,29 @@ pub async fn run_request(session: &mut Session, request: Request<'_>) -> Command
     if !session.refresh_user() || session.attempt.is_lost() {
         return Ok(());
     }
+    // It was made without the streams of other groups.
+    session.attempt.effects.continuation = None;
+    session.info().set_command(entry.index);
+    if session.shared().pauses.is_active()
+        && !(wait_until_unpaused(session, entry, request).await && session.refresh_user())
+    {
+        return Ok(());
+    }
     admit(session, entry, request, Origin::Request)?;
     let Some(handler) = entry.command.handler.key_handler() else {
         return interactive::run(session, entry, request).await;
     };
     // Checks the arguments.
-    drop(handler(session.ctx(), request)?);
-    let timeout = if route(entry, request) == Route::Alone { parts::timeout(entry, request)? } else { Duration::ZERO };
-    let deadline_ms = u128::from(session.monotonic_ms()) + session.time_left(timeout).as_millis();
-    loop {
-        let body = async |session: &mut Session, attempt: &mut ScriptAttempt, scheduler: &mut ScriptScheduler| {
-            let spanning = scheduler.spanning.as_mut().expect("`commit` has set it");
-            let response = spanning.run(session.ctx(), attempt, request).await;
-            // A pop that finds nothing must leave no receipt, because it goes on waiting.
-            spanning.writes &= timeout.is_zero() || !response.as_ref().is_ok_and(parts::is_null);
-            response.map(ExecResult::Replied).map_or_else(AttemptResult::Failed, AttemptResult::Done)
-        };
-        let mut scheduler = ScriptScheduler::start(session);
-        let result =
-            commit(session, &mut scheduler, &[], body, |result, order| order.encode_exec_result(result)).await?;
-        let Some(ExecResult::Replied(response)) = result else { return Err(CONFLICT) };
-        if !parts::is_null(&response) || u128::from(session.monotonic_ms()) >= deadline_ms {
-            return reply(session, response);
-        }
-        drop(scheduler);
-        session.attempt.since_ms = session.wall_ms();
-        let mut timer = session.timer(Some(BLOCKED_POLL_INTERVAL));
-        if session.wait_blocked(&mut timer).await.is_none() || !session.refresh_user() {
-            return Ok(());
-        }
-        admit(session, entry, request, Origin::Request)?;
+    if let Some(wait) = blocking::Wait::of(handler(session.ctx(), request)?) {
+        return Box::pin(blocking::run(session, entry, request, wait)).await;
     }
+    let body = async |session: &mut Session, attempt: &mut ScriptAttempt, scheduler: &mut ScriptScheduler| {
+        let spanning = scheduler.spanning.as_mut().expect("`commit` has set it");
+        let response = spanning.run(session.ctx(), attempt, request).await;
+        response.map(ExecResult::Replied).map_or_else(AttemptResult::Failed, AttemptResult::Done)
+    };
+    let mut scheduler = ScriptScheduler::start(session);
+    let result = commit(session, &mut scheduler, &[], body, |result, order| order.encode_exec_result(result)).await?;
+    let Some(ExecResult::Replied(response)) = result else { return Err(CONFLICT) };
+    reply(session, response)
 }

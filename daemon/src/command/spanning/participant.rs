@@ -2,6 +2,7 @@
 //!
 //! Guards: only keys of this group are used (law 18).
 
+use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -114,7 +115,7 @@ fn call_error(error: impl Into<CommandError>) -> CallError {
 
 pub struct Commands {
     leader: Weak<Leader>,
-    ctx: CommandContext,
+    pub(super) ctx: CommandContext,
 }
 
 impl Commands {
@@ -136,7 +137,12 @@ impl Commands {
 impl Participant for Commands {
     fn new_draft(&self) -> Box<dyn Draft> {
         let ctx = CommandContext { settings: Arc::clone(&self.ctx.services.settings()), ..self.ctx.clone() };
-        Box::new(CommandDraft { leader: self.leader.clone(), ctx, attempt: ScriptAttempt::default() })
+        Box::new(CommandDraft {
+            leader: self.leader.clone(),
+            ctx,
+            attempt: ScriptAttempt::default(),
+            pieces: Default::default(),
+        })
     }
 }
 
@@ -144,6 +150,7 @@ struct CommandDraft {
     leader: Weak<Leader>,
     ctx: CommandContext,
     attempt: ScriptAttempt,
+    pieces: super::pieces::Pieces,
 }
 
 impl CommandDraft {
@@ -169,10 +176,14 @@ impl CommandDraft {
 }
 
 impl Draft for CommandDraft {
-    fn run<'a>(&'a mut self, mut bytes: &'a [u8], executor: &'a dyn Executor) -> LocalFuture<'a, CallResult> {
+    fn run<'a>(&'a mut self, bytes: &'a [u8], executor: &'a dyn Executor) -> LocalFuture<'a, CallResult> {
         Box::pin(async move {
+            let bytes = match self.pieces.receive(bytes)? {
+                ControlFlow::Continue(whole) => whole,
+                ControlFlow::Break(reply) => return Ok(reply),
+            };
             let malformed = || CallError::Failed("a group has sent a malformed command".to_owned());
-            let (message, ctx) = (Message::take(&mut bytes).ok_or_else(malformed)?, &mut self.ctx);
+            let (message, ctx) = (Message::take(&mut &*bytes).ok_or_else(malformed)?, &mut self.ctx);
             if let Some(watched) = message.watched {
                 ctx.client.owns(watched.key()).then_some(()).ok_or(CallError::Unavailable)?;
                 ctx.add_watched(&mut self.attempt, watched);
@@ -182,7 +193,7 @@ impl Draft for CommandDraft {
                 (message.keyspace, message.is_script, message.lock_session);
             ctx.protocol = if message.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
             let request = message.command.iter().next().ok_or_else(malformed)?;
-            self.run_command(request, executor).await
+            self.run_command(request, executor).await.and_then(|reply| self.pieces.send(reply))
         })
     }
 

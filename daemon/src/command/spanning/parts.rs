@@ -3,8 +3,9 @@
 //! Commands that treat their keys alike are divided. For the others the coordinator copies the values,
 //! runs the command on the copies, and writes back those that have changed.
 
+mod streams;
+
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use corering_engine::Keyspace;
 use corering_engine::slots::{SlotRange, slot_of};
@@ -14,6 +15,8 @@ use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_groups::GroupId;
 use corering_resp::{OwnedRequest, Reply, Request, Value, direct};
+use corering_types::args::parse_database;
+use corering_types::key::sort::referenced_keys;
 
 use super::participant::{Message, decode_response, run_here};
 use super::{Spanning, UNAVAILABLE, command_error};
@@ -64,17 +67,6 @@ pub fn is_null(response: &Response) -> bool {
     }
 }
 
-/// The timeout of a blocking command whose arguments are valid.
-pub fn timeout(entry: &CommandEntry, request: Request<'_>) -> Outcome<Duration> {
-    let seconds = match entry.command.name {
-        "blpop" | "brpop" | "bzpopmin" | "bzpopmax" | "blmove" | "brpoplpush" => request.arg(request.len() - 1),
-        "blmpop" | "bzmpop" => request.arg(1),
-        _ => return Err(CROSS_SLOT),
-    };
-    let seconds: f64 = String::from_utf8_lossy(seconds).parse().map_err(|_| CommandError::SYNTAX)?;
-    Ok(Duration::try_from_secs_f64(seconds).ok().filter(|_| seconds > 0.0).unwrap_or(Duration::MAX))
-}
-
 impl Spanning {
     /// Runs any command on keys as the attempt's next.
     pub async fn run(&mut self, ctx: &CommandContext, attempt: &mut ScriptAttempt, request: Request<'_>) -> Outcome {
@@ -82,7 +74,9 @@ impl Spanning {
         self.writes |= entry.command.flags.has(Flags::WRITE);
         let Reach::Keys(span) = Reach::of(entry, request) else { return Ok(Response::Failed(CROSS_SLOT)) };
         let slots = self.slots_of(span.first)?;
-        if span.is_within(slots) {
+        // A participant would not check the reads of the keys that SORT's patterns name.
+        let has_patterns = entry.command.name.starts_with("sort") && !referenced_keys(request, &[b""]).is_empty();
+        if span.is_within(slots) && !has_patterns {
             return Ok(self.run_parts(ctx, attempt, &[(GroupId::of(slots), request)]).await?.remove(0));
         }
         // The arguments are checked before any part has run.
@@ -112,7 +106,7 @@ impl Spanning {
         let own = GroupId::of(self.own);
         let remote =
             parts.iter().filter(|(group, _)| *group != own).map(|(group, part)| (*group, Message::command(ctx, *part)));
-        let mut replies = self.txn.run(remote.collect()).await.map_err(command_error)?.into_iter();
+        let mut replies = super::pieces::run(&mut self.txn, remote.collect()).await.map_err(command_error)?.into_iter();
         let mut responses = Vec::new();
         for (group, part) in parts {
             responses.push(match *group == own {
@@ -159,9 +153,9 @@ impl Division<'_> {
             }
             ("rpoplpush" | "brpoplpush", [from, to, ..]) => self.move_element([from, to, b"right", b"left"]).await,
             ("lmove" | "blmove", [from, to, out_of, into, ..]) => self.move_element([from, to, out_of, into]).await,
-            ("copy", [_, _, options @ ..]) if options.iter().any(|word| word.eq_ignore_ascii_case(b"db")) => {
-                Ok(Response::Failed(CROSS_SLOT))
-            }
+            ("smove", [from, to, member]) => self.move_member(from, to, member).await,
+            ("copy", [from, to, options @ ..]) => self.copy(from, to, options).await,
+            ("xread" | "xreadgroup", _) => self.read_streams(entry, request).await,
             _ => self.run_on_copies(entry, request).await,
         }
     }
@@ -211,16 +205,20 @@ impl Division<'_> {
         Ok(Response::Raw(bytes))
     }
 
+    /// Whether a reply for the caller is null.
+    fn is_empty(&self, response: &Response) -> bool {
+        match response {
+            Response::Raw(bytes) if self.ctx.is_script => matches!(direct::read(bytes), Some((Value::Null, _))),
+            other => is_null(other),
+        }
+    }
+
     /// Runs a pop on one key after another, until one has an element.
     async fn first_of(&mut self, before: &[&[u8]], keys: &[&[u8]], after: &[&[u8]]) -> Outcome {
         let mut response = Response::Null;
         for key in keys {
             response = self.reply_of(&[before, &[*key], after].concat()).await?;
-            let is_empty = match &response {
-                Response::Raw(bytes) if self.ctx.is_script => matches!(direct::read(bytes), Some((Value::Null, _))),
-                other => is_null(other),
-            };
-            if !is_empty {
+            if !self.is_empty(&response) {
                 break;
             }
         }
@@ -242,6 +240,64 @@ impl Division<'_> {
         Ok(Response::Bulk(element.to_vec()))
     }
 
+    async fn move_member(&mut self, from: &[u8], to: &[u8], member: &[u8]) -> Outcome {
+        for key in [from, to] {
+            match to_value(self.call(&[b"scard", key]).await?) {
+                Err(error) => return Ok(Response::Failed(error)),
+                Ok(Value::Integer(0)) if key == from => return Ok(Response::Integer(0)),
+                Ok(_) => {}
+            }
+        }
+        let is_moved = to_value(self.call(&[b"srem", from, member]).await?)? == Value::Integer(1);
+        if is_moved {
+            to_value(self.call(&[b"sadd", to, member]).await?)?;
+        }
+        Ok(Response::Integer(is_moved.into()))
+    }
+
+    async fn copy(&mut self, from: &[u8], to: &[u8], options: &[&[u8]]) -> Outcome {
+        let find = |name: &[u8]| options.iter().rposition(|word| word.eq_ignore_ascii_case(name));
+        let copy = to_copy(self.call(&[b"dump", from]).await?, self.call(&[b"pexpiretime", from]).await?)?;
+        if let Some(at) = find(b"db") {
+            self.values.keyspace = parse_database(options[at + 1])?;
+        }
+        if copy.is_none() || find(b"replace").is_none() && self.count(b"exists", &[to]).await? > 0 {
+            return Ok(Response::Integer(0));
+        }
+        to_value(self.spanning.run(&self.values, self.attempt, restore(to, &copy).request()).await?)?;
+        Ok(Response::Integer(1))
+    }
+
+    /// Copies the strings and hash fields that the patterns of SORT name. `scratch` has its other keys.
+    async fn copy_referenced(
+        &mut self,
+        request: Request<'_>,
+        values: &CommandContext,
+        scratch: &mut ScriptAttempt,
+    ) -> Outcome<()> {
+        let listed =
+            run_here(values, scratch, command(&[b"sort_ro", request.arg(1), b"by", b"nosort"]).request()).await?;
+        let Ok(Value::Array(elements)) = to_value(listed) else { return Ok(()) };
+        let referenced = referenced_keys(request, &Vec::from_iter(elements.iter().filter_map(Value::as_bytes)));
+        let strings = Vec::from_iter(referenced.iter().filter(|(_, field)| field.is_none()).map(|(key, _)| &key[..]));
+        let mut writes = Vec::new();
+        for (positions, found) in self.divide(b"mget", &strings, 1).await? {
+            let found = positions.into_iter().zip(found.as_array().unwrap_or_default());
+            writes.extend(found.filter_map(|(at, value)| Some(command(&[b"setnx", strings[at], value.as_bytes()?]))));
+        }
+        for (key, field) in &referenced {
+            if let Some(field) = field
+                && let Ok(Value::Bulk(value)) = to_value(self.call(&[b"hget", key, field]).await?)
+            {
+                writes.push(command(&[b"hsetnx", key, field, &value]));
+            }
+        }
+        for write in writes {
+            to_value(run_here(values, scratch, write.request()).await?)?;
+        }
+        Ok(())
+    }
+
     async fn run_on_copies(&mut self, entry: &CommandEntry, request: Request<'_>) -> Outcome {
         let mut is_written = BTreeMap::<&[u8], bool>::new();
         for keys in entry.command.keys {
@@ -254,6 +310,9 @@ impl Division<'_> {
             let copy = to_copy(self.call(&[b"dump", key]).await?, self.call(&[b"pexpiretime", key]).await?)?;
             to_value(run_here(&values, &mut scratch, restore(key, &copy).request()).await?)?;
             originals.extend(is_written.then_some((key, copy)));
+        }
+        if entry.command.name.starts_with("sort") {
+            self.copy_referenced(request, &values, &mut scratch).await?;
         }
         let response = run_here(&ctx, &mut scratch, request).await?;
         for (key, original) in originals {

@@ -20,8 +20,9 @@ use crate::connection::session::Session;
 use crate::connection::watches::resp_integer as watch_number;
 
 /// Maximum number of watches per connection.
-const WATCHES_MAX: usize = 10_000;
+pub const WATCHES_MAX: usize = 10_000;
 
+pub const NO_WATCH: CommandError = CommandError::fixed("ERR this connection has no such watch");
 const WRITES: Flags = Flags::WRITE.or(Flags::DENYOOM).or(Flags::FAST);
 const WATCHES: Flags = Flags::NOSCRIPT.or(Flags::PUBSUB);
 
@@ -161,7 +162,7 @@ fn owner<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
     })
 }
 
-fn parse_non_negative(subject: &str, text: &[u8]) -> Result<u64, CommandError> {
+pub fn parse_non_negative(subject: &str, text: &[u8]) -> Result<u64, CommandError> {
     match parse_i64(text).map(u64::try_from) {
         Some(Ok(number)) => Ok(number),
         _ => Err(CommandError::text(format!("ERR {subject} must be a non-negative integer"))),
@@ -169,7 +170,7 @@ fn parse_non_negative(subject: &str, text: &[u8]) -> Result<u64, CommandError> {
 }
 
 /// Parses the options of KEY.WATCH. Also returns whether its key is a prefix.
-fn parse_watch_options(request: Request<'_>) -> Result<(WatchOptions, bool), CommandError> {
+pub fn parse_watch_options(request: Request<'_>) -> Result<(WatchOptions, bool), CommandError> {
     let mut options = WatchOptions::default();
     let mut prefix = false;
     let mut words = request.skip(2).iter();
@@ -221,7 +222,6 @@ fn unwatch(session: &mut Session, request: Request<'_>) -> CommandResult {
 }
 
 fn progress(session: &mut Session, request: Request<'_>) -> CommandResult {
-    const NO_WATCH: CommandError = CommandError::fixed("ERR this connection has no such watch");
     let progress = session.watch_progress(parse_non_negative("the watch ID", request.arg(1))?).ok_or(NO_WATCH)?;
     session.reply().integer(watch_number(progress.0));
     Ok(())

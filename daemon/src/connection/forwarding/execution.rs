@@ -78,7 +78,7 @@ impl Channel {
 
 /// At the leader: the way to the client of another node.
 pub struct RemoteClient {
-    channel: Rc<Channel>,
+    pub(super) channel: Rc<Channel>,
     /// The changes that its node does not know yet.
     pub subscriptions: Vec<SubscriptionChange>,
     /// The encoded state that its node has. Empty before the first output.
@@ -129,6 +129,7 @@ impl Attempt {
 impl Session {
     /// Sends all further output to this channel.
     pub fn serve_channel(&mut self, channel: Rc<Channel>) {
+        self.opening().iter().for_each(|opening| channel.send(Kind::Opening, opening));
         self.remote = Some(Box::new(RemoteClient { channel, subscriptions: Vec::new(), sent_state: Vec::new() }));
     }
 
@@ -237,7 +238,15 @@ impl Session {
         let state =
             state.filter(|state| std::mem::replace(&mut remote.sent_state, state.to_bytes()) != remote.sent_state);
         let subscriptions = std::mem::take(&mut remote.subscriptions);
-        if answered > 0 || blocked_at_ms.is_some() || state.is_some() || !self.output().is_empty() {
+        let redirected = self.caching.as_ref().map(|caching| caching.tracker.take_redirected()).unwrap_or_default();
+        redirected.iter().for_each(|keys| remote.channel.send(Kind::Invalidate, keys));
+        // An output follows those frames, so that they too wait for credit.
+        if answered > 0
+            || blocked_at_ms.is_some()
+            || state.is_some()
+            || !redirected.is_empty()
+            || !self.output().is_empty()
+        {
             let internal_reply = if answered > 0 { self.executor.take_captured() } else { Vec::new() };
             let effects = std::mem::take(&mut self.attempt.effects);
             self.send_output(Output {

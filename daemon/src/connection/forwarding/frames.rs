@@ -5,8 +5,10 @@
 //! ```
 
 use super::batch::{Batch, Effects};
-use super::state::{Context, Inherited, LeaderState, SubscriptionChange};
+use super::groups::{Inherited, Opening};
+use super::state::{Context, LeaderState, SubscriptionChange};
 use super::wire::{Wire, wire_struct};
+use crate::connection::watches::SavedWatch;
 
 /// Declares the kinds of frame, and the type of each one's body.
 macro_rules! frames {
@@ -63,7 +65,20 @@ frames! {
     /// To the node, before `Ready`: the end of the slots of the link's data group.
     SlotsEnd(u16) = 14,
     /// To a data group's leader: the client has changed this at another group.
-    Inherited(Inherited) = 15,
+    Inherited(Box<Inherited>) = 15,
+    /// To the node, before the first output of a channel. This and the rest need a grown cluster.
+    Opening(Opening) = 40,
+    /// To the leader: continues a watch of another group, unless the session has it.
+    Watch(Box<SavedWatch>) = 41,
+    /// To the leader: ends a watch without a reply.
+    Unwatch(u64) = 42,
+    /// To the leader, which returns it after the session's pending messages.
+    Echo(()) = 43,
+    /// To the leader: whether `CLIENT CACHING` applies to the next command.
+    Caching(bool) = 44,
+    /// From a data group through the node to the root group, which knows the target of `REDIRECT`:
+    /// invalidated keys, or none for all.
+    Invalidate(Vec<Vec<u8>>) = 45,
 }
 
 pub fn encode(kind: Kind, channel: u64, body: &impl Wire, out: &mut Vec<u8>) {

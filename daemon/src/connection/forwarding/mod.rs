@@ -4,6 +4,7 @@
 pub mod batch;
 pub mod execution;
 pub mod frames;
+pub mod groups;
 pub mod link;
 pub mod state;
 pub mod unsynced;

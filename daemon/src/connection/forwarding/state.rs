@@ -12,6 +12,7 @@ use corering_exec::watched::WatchedKey;
 use corering_resp::Protocol;
 use corering_types::stream::identity::fingerprint;
 
+use super::groups::Inherited;
 use super::wire::{Wire, wire_struct};
 use crate::connection::pubsub::SubscriptionKind;
 use crate::connection::registry::ClientFlags;
@@ -35,19 +36,12 @@ pub struct Context {
 pub struct LeaderState {
     lock_session: Option<SessionKey>,
     bound: Vec<BoundSession>,
-    watches: Vec<SavedWatch>,
+    pub watches: Vec<SavedWatch>,
     last_watch_id: u64,
     tracking: Option<TrackingOptions>,
     is_monitor: bool,
     /// They end with their leader.
     transactions: Vec<TransactionId>,
-}
-
-/// The part of the leader state that all groups of a connection share.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Inherited {
-    pub lock_session: Option<SessionKey>,
-    pub last_watch_id: u64,
 }
 
 #[derive(Clone)]
@@ -64,7 +58,6 @@ pub struct SubscriptionChange {
 
 wire_struct!(Context { keyspace, is_resp3, user, name, no_touch, watched });
 wire_struct!(LeaderState { lock_session, bound, watches, last_watch_id, tracking, is_monitor, transactions });
-wire_struct!(Inherited { lock_session, last_watch_id });
 wire_struct!(BoundSession { key, grace_ms });
 wire_struct!(SubscriptionChange { kind, name, is_subscribed });
 wire_struct!(SavedWatch { id, keyspace, key, is_prefix, limit_bytes, progress, has_ended });
@@ -113,15 +106,17 @@ impl LeaderState {
     }
 
     pub fn inherited(&self) -> Inherited {
-        Inherited { lock_session: self.lock_session, last_watch_id: self.last_watch_id }
+        let LeaderState { lock_session, last_watch_id, is_monitor, .. } = *self;
+        Inherited { lock_session, last_watch_id, tracking: self.tracking.clone(), is_monitor }
     }
 
     pub fn inherit(&mut self, inherited: Inherited) {
-        Inherited { lock_session: self.lock_session, last_watch_id: self.last_watch_id } = inherited;
-    }
-
-    pub fn has_watches(&self) -> bool {
-        !self.watches.is_empty()
+        Inherited {
+            lock_session: self.lock_session,
+            last_watch_id: self.last_watch_id,
+            tracking: self.tracking,
+            is_monitor: self.is_monitor,
+        } = inherited;
     }
 
     pub fn has_bound_sessions(&self) -> bool {
@@ -163,12 +158,6 @@ impl Session {
         self.info().set_watched_keys(watched.len());
         self.watched = watched;
         self.act_as(&user);
-    }
-
-    pub fn inherit(&mut self, Inherited { lock_session, last_watch_id }: Inherited) {
-        self.stop_using_lock_session();
-        lock_session.into_iter().for_each(|key| self.use_lock_session(key));
-        self.watches.last_id = last_watch_id;
     }
 
     pub fn all_subscriptions(&self) -> Vec<SubscriptionChange> {
@@ -218,10 +207,6 @@ impl Session {
 
     /// At a leader: resumes what the session did at an earlier one.
     pub async fn restore(&mut self, state: LeaderState) {
-        if self.client().slots().is_some() && (state.tracks() || state.is_monitor) {
-            // The cluster has grown, and the client would silently miss the changes of all keys.
-            self.close_after_reply();
-        }
         state.lock_session.into_iter().for_each(|key| self.use_lock_session(key));
         for BoundSession { key, grace_ms } in state.bound {
             self.bind_lock_session(key, Duration::from_millis(grace_ms));

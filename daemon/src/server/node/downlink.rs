@@ -22,6 +22,7 @@ use crate::connection::Session;
 use crate::connection::forwarding::batch::Batch;
 use crate::connection::forwarding::execution::Channel;
 use crate::connection::forwarding::frames::{Frame, Kind, Open};
+use crate::connection::forwarding::groups::id_offset;
 use crate::connection::forwarding::link::Link;
 use crate::connection::handle::Connection;
 use crate::connection::thread::ServerThread;
@@ -121,7 +122,7 @@ impl Downlink {
             (Frame::Open(open), None) if !self.is_ending() => {
                 let (addr, laddr, now_ms) = (open.addr.clone(), open.laddr.clone(), shared.services.monotonic_ms());
                 // A client may have a session with each group that this node leads, and be its own too.
-                let id = open.client.wrapping_add(u64::from(origin.group.0.wrapping_add(1)) << 48);
+                let id = open.client.wrapping_add(id_offset(origin.group));
                 let client = shared.registry.new_client(id, self.leader.shard, addr, laddr, now_ms);
                 let channel = Channel::new(Rc::clone(&self.link), number, client);
                 self.channels.borrow_mut().insert(number, Rc::clone(&channel));
@@ -183,8 +184,8 @@ impl Downlink {
             match channel.next_frame() {
                 Some(Frame::Context(context)) if self.await_admission(channel).await => session.set_context(context),
                 Some(Frame::Batch(batch)) => self.run_batch(&mut session, channel, batch).await,
-                Some(Frame::Inherited(inherited)) => session.inherit(inherited),
-                _ => session.send_messages().await,
+                Some(frame) => Box::pin(session.on_group_frame(frame)).await,
+                None => session.send_messages().await,
             }
             if channel.is_idle() && client.mailbox.bytes() == 0 && !session.is_closing() && !client.is_killed() {
                 session.shrink_buffers();

@@ -3,6 +3,8 @@
 //! Guards: every slot is visited, also during a split. The next group starts where the slots of the
 //! leader that has just answered end.
 
+use std::collections::BTreeMap;
+
 use corering_engine::services::COUNT_MAX;
 use corering_engine::slots::{SLOTS, slot_of};
 use corering_exec::cursors::ScanPosition;
@@ -18,6 +20,7 @@ use crate::command::script::error_in;
 use crate::command::spec::Flags;
 use crate::command::table;
 use crate::connection::forwarding::batch::Batch;
+use crate::connection::registry::ClientFlags;
 
 /// Tells a cursor over groups from one that was issued before the cluster grew.
 const CURSOR_MARK: u64 = 1 << 52;
@@ -25,13 +28,13 @@ const CURSOR_MARK: u64 = 1 << 52;
 /// An encoded reply, and the first slot of the next group.
 type Answer = (Vec<u8>, u16);
 
-fn split_replies(bytes: &[u8]) -> Vec<Vec<u8>> {
+pub fn split_replies(bytes: &[u8]) -> Vec<Vec<u8>> {
     let mut reader = ReplyReader::new();
     reader.feed(bytes);
     std::iter::from_fn(|| reader.next_raw().ok()?).collect()
 }
 
-fn decode(reply: &[u8]) -> Value {
+pub fn decode(reply: &[u8]) -> Value {
     let mut reader = ReplyReader::new();
     reader.feed(reply);
     reader.next_value().ok().flatten().unwrap_or(Value::Null)
@@ -39,11 +42,6 @@ fn decode(reply: &[u8]) -> Value {
 
 fn elements(array: &[u8]) -> Vec<Vec<u8>> {
     split_replies(memchr::memchr(b'\n', array).map_or(&[], |at| &array[at + 1..]))
-}
-
-/// In RESP2, the event of a watch is an array of its kind, its watch's id and more.
-fn is_push(reply: &[u8]) -> bool {
-    reply.starts_with(b">") || matches!(decode(reply).as_array(), Some([Value::Bulk(_), Value::Integer(_), _, ..]))
 }
 
 /// The name in a listing's element, which is the name itself or has it as its first field.
@@ -64,26 +62,32 @@ fn sum(replies: &[Vec<u8>]) -> i64 {
 impl Routing<'_> {
     /// Returns false, without a reply, for any other command.
     pub async fn run_in_several_groups(&mut self, request: Request<'_>) -> Result<bool, CommandError> {
-        let forwarders = self.router.forwarders.iter();
-        let watching = Vec::from_iter(forwarders.filter(|(_, it)| it.state().has_watches()).map(|(group, _)| *group));
         match table::find_for_request(request).map_or("", |entry| entry.full_name.as_str()) {
             "scan" | "lock.scan" => self.scan(request).await?,
-            "keys" | "cache.stats" => self.list(request, None).await?,
+            "cache.stats" => self.cache_stats(request).await?,
+            "keys" => self.list(request, None).await?,
             "lock.list" => self.list(request, Some(LIST_DEFAULT)).await?,
             "mq.list" | "saga.list" => self.list(request, Some(COUNT_MAX)).await?,
-            "dbsize" => self.ask_all(request).await.map(|counts| self.session.reply().integer(sum(&counts)))?,
+            "dbsize" | "client|unblock" => {
+                self.ask_all(request).await.map(|counts| self.session.reply().integer(sum(&counts)))?
+            }
             "flushdb" | "flushall" | "cache.limit" => self.ask_all(request).await.map(|_| self.session.reply().ok())?,
             "randomkey" => self.random_key(request).await?,
             "watch" => self.watch(request).await?,
-            "wait" | "waitaof" if !self.router.forwarders.is_empty() => {
-                let replies = self.ask_each(self.router.forwarders.keys().copied().collect(), request).await?;
+            "wait" | "waitaof" if !self.router.forwarders.all.is_empty() => {
+                let replies = self.ask_each(self.router.forwarders.all.keys().copied().collect(), request).await?;
                 // The counts have one digit, so the encodings are ordered like them.
                 self.session.reply().raw(&replies.into_iter().min().unwrap_or_default());
             }
-            "key.unwatch" if !watching.is_empty() => {
-                self.ask_each(watching, request).await.map(|counts| self.session.reply().integer(sum(&counts)))?;
+            "key.watch" => self.start_watch(request).await?,
+            "key.unwatch" => self.end_watches(request).await?,
+            "key.progress" => self.report_progress(request).await?,
+            // The root group then runs these too, and replies.
+            "client|pause" | "client|unpause" => return self.ask_all(request).await.map(|_| false),
+            "client|caching" => {
+                self.note_caching(request.arg(2));
+                return Ok(false);
             }
-            "key.progress" => return Ok(self.ask_any(watching, request).await),
             "script|kill" | "function|kill" => {
                 let all = self.root.thread.node.groups.slot_map().ranges().iter().copied().map(GroupId::of).collect();
                 return Ok(self.ask_any(all, request).await);
@@ -101,11 +105,9 @@ impl Routing<'_> {
         self.forwarder(group).captured = Some(Vec::new());
         self.forward(group, batch).await;
         let (mut answer, forwarder) = (None, self.forwarder(group));
-        let (end, may_push) = (forwarder.slots_end.unwrap_or(SLOTS), forwarder.state().is_active());
-        let replies = split_replies(&forwarder.captured.take().unwrap_or_default());
-        let may_push = may_push || replies.len() > 1;
-        for reply in replies {
-            if may_push && is_push(&reply) {
+        let end = forwarder.slots_end.unwrap_or(SLOTS);
+        for reply in split_replies(&forwarder.captured.take().unwrap_or_default()) {
+            if reply.starts_with(b">") {
                 self.session.executor.output.buffer().extend(reply);
             } else {
                 answer = Some(error_in(&reply).map_or(Ok((reply, end)), Err));
@@ -118,11 +120,27 @@ impl Routing<'_> {
         self.try_ask(group, request).await?.ok_or(NO_OWNER)
     }
 
+    /// Cluster clients add up some replies of all nodes. At the slot port, those commands therefore
+    /// skip from `slot` to the next group that this node leads.
+    async fn next_group(&mut self, mut slot: u16, request: Request<'_>) -> Result<u16, CommandError> {
+        let is_added_up =
+            ["scan", "keys", "dbsize"].iter().any(|name| request.arg(0).eq_ignore_ascii_case(name.as_bytes()));
+        while slot < SLOTS && is_added_up && self.session.info().has(ClientFlags::SLOT_PORT) {
+            let (slots, groups) = (self.range_of(slot).await?, &self.root.thread.node.groups);
+            match groups.leader_of(GroupId(slot)) {
+                Some((leader, _)) if Some(leader) == groups.own_node() => break,
+                Some(_) => slot = slots.end(),
+                None => self.await_map().await?,
+            }
+        }
+        Ok(slot)
+    }
+
     async fn ask_all(&mut self, request: Request<'_>) -> Result<Vec<Vec<u8>>, CommandError> {
-        let (mut replies, mut slot) = (Vec::new(), 0);
+        let (mut replies, mut slot) = (Vec::new(), self.next_group(0, request).await?);
         while slot < SLOTS {
-            let reply;
-            (reply, slot) = self.ask(GroupId(slot), request).await?;
+            let (reply, end) = self.ask(GroupId(slot), request).await?;
+            slot = self.next_group(end, request).await?;
             replies.push(reply);
             if replies.iter().map(Vec::len).sum::<usize>() as u64 > self.session.reply_bytes_max() {
                 return Err(CommandError::fixed("ERR the reply would be longer than client-output-buffer-limit"));
@@ -178,13 +196,19 @@ impl Routing<'_> {
             position.push(b'0');
         }
         let slot = u16::from_be_bytes([position[0], position[1]]) % SLOTS;
-        let group = GroupId::of(self.range_of(slot).await?);
+        let start = self.range_of(slot).await?.start();
+        // A scan finishes the group that it has begun, wherever that is led by now.
+        let group = GroupId(if cursor == 0 { self.next_group(start, request).await? } else { start });
+        if group.0 == SLOTS {
+            self.session.reply().raw(b"*2\r\n$1\r\n0\r\n*0\r\n");
+            return Ok(());
+        }
         let mut args = Vec::from_iter(request.iter().map(<[u8]>::to_vec));
         args[1] = if group.0 == slot { position.split_off(2) } else { b"0".to_vec() };
         let (reply, end) = self.ask(group, OwnedRequest::from_args(&args).request()).await?;
         let [inner, found] = &elements(&reply)[..] else { return Err(CommandError::INVALID_CURSOR) };
         let inner = decode(inner).as_bytes().unwrap_or_default().to_vec();
-        let next = match if inner == b"0" { end } else { group.0 } {
+        let next = match if inner == b"0" { self.next_group(end, request).await? } else { group.0 } {
             SLOTS => 0,
             slot => {
                 CURSOR_MARK + services.cursors.after(&[&slot.to_be_bytes()[..], &inner].concat(), || fastrand::u64(..))
@@ -194,6 +218,41 @@ impl Routing<'_> {
         reply.array(2);
         reply.bulk(next.to_string().as_bytes());
         reply.raw(found);
+        Ok(())
+    }
+
+    /// Adds up the groups' shares of each cache.
+    async fn cache_stats(&mut self, request: Request<'_>) -> CommandResult {
+        let mut caches = BTreeMap::<Option<i64>, Vec<Value>>::new();
+        for share in self.ask_all(request).await?.iter().flat_map(|reply| elements(reply)) {
+            let share = Vec::from_iter(elements(&share).iter().map(|word| decode(word)));
+            let cache = caches.entry(share.get(1).and_then(Value::as_integer)).or_default();
+            for (total, part) in cache.chunks_mut(2).zip(share.chunks(2)) {
+                if let ([Value::Bulk(name), Value::Integer(total)], [_, Value::Integer(part)]) = (total, part) {
+                    let is_amount = !matches!(&name[..], b"db" | b"shared" | b"measuring");
+                    *total = if is_amount { total.saturating_add(*part) } else { *part.max(total) };
+                }
+            }
+            if cache.is_empty() {
+                *cache = share;
+            }
+        }
+        let (maxmemory, mut reply) = (self.session.settings().maxmemory.cast_signed(), self.session.reply());
+        reply.array(caches.len());
+        for cache in caches.into_values() {
+            let is_shared = cache.chunks(2).any(|field| field == [Value::Bulk(b"shared".to_vec()), Value::Integer(1)]);
+            reply.map(cache.len() / 2);
+            for [name, value] in cache.as_chunks().0 {
+                let name = name.as_bytes().unwrap_or_default();
+                reply.bulk(name);
+                match value {
+                    // A group omits the databases that it has not used.
+                    _ if is_shared && name == b"limit-bytes" => reply.integer(maxmemory),
+                    Value::Integer(number) => reply.integer(*number),
+                    text => reply.bulk(text.as_bytes().unwrap_or_default()),
+                }
+            }
+        }
         Ok(())
     }
 

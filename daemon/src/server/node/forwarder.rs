@@ -3,6 +3,8 @@
 //! Guards: a batch keeps its id until all of it is answered or given up, and the next one starts
 //! only then (law 17). An error says whether the command may have been executed.
 
+mod standing;
+
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +16,9 @@ use corering_lua::Sha;
 use corering_resp::Request;
 use futures_lite::future;
 
+use self::standing::Standing;
 use super::execute::execute;
+use super::router::Others;
 use super::thread::{NodeThread, POLL_INTERVAL};
 use super::uplink::{LeaderLink, Uplink};
 use crate::command::admin::cluster::write_status;
@@ -23,14 +27,14 @@ use crate::command::{script, table};
 use crate::connection::forwarding::batch::{Batch, Effects};
 use crate::connection::forwarding::execution::{Channel, WINDOW_BYTES};
 use crate::connection::forwarding::frames::{Frame, Kind, Open, Output};
-use crate::connection::forwarding::state::{Inherited, LeaderState};
+use crate::connection::forwarding::state::LeaderState;
 use crate::connection::forwarding::unsynced::UnsyncedWrites;
 use crate::connection::forwarding::wire::Wire as _;
 use crate::connection::registry::ClientFlags;
 use crate::connection::{ReplyMode, Session};
 use crate::server::admin::{NO_LEADER, STATUS_WAIT_MAX};
 
-/// How often a command that is blocked in one group looks after the connection's other sessions.
+/// How often a command that is blocked in one group reopens the connection's other sessions.
 const OTHERS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The connection's session at another node.
@@ -42,6 +46,10 @@ struct RemoteSession {
     /// The client has received a part of a reply.
     is_mid_reply: bool,
     is_blocked: bool,
+    /// It has been sent the current batch.
+    has_batch: bool,
+    /// The number of [`Frame::Echo`] that it has not returned.
+    echoes: u32,
 }
 
 impl Drop for RemoteSession {
@@ -57,6 +65,9 @@ pub struct Forwarder {
     pub thread: Rc<NodeThread>,
     link: Rc<LeaderLink>,
     pub batch: Batch,
+    /// [`Forwarder::flush`] returns early, and keeps the batch, once this many commands are answered.
+    pub pause_at: u16,
+    pub standing: Standing,
     /// The leader has refused the rest of the batch, which is for other groups.
     is_misrouted: bool,
     /// While this is set, it gets the leader's output in place of the client.
@@ -68,8 +79,8 @@ pub struct Forwarder {
     state: LeaderState,
     /// A command has run at this node since the context was last sent.
     pub may_have_new_context: bool,
-    /// Invalidations that other clients redirect to this one may have been lost.
-    missed_invalidations: bool,
+    /// Invalidations may get lost until the next session is open.
+    pub missed_invalidations: bool,
     pub unsynced: UnsyncedWrites,
     /// The term of the leader that got the last attempt.
     term: Term,
@@ -83,6 +94,8 @@ impl Forwarder {
         Forwarder {
             thread,
             link,
+            pause_at: u16::MAX,
+            standing: Standing::default(),
             is_misrouted: false,
             captured: None,
             slots_end: None,
@@ -110,13 +123,6 @@ impl Forwarder {
 
     pub fn state(&self) -> &LeaderState {
         &self.state
-    }
-
-    pub fn inherit(&mut self, inherited: Inherited) {
-        if self.state.inherited() != inherited {
-            self.state.inherit(inherited);
-            self.remote.iter().for_each(|remote| remote.channel.send(Kind::Inherited, &inherited));
-        }
     }
 
     /// Whether the leader tracks the keys that the connection reads.
@@ -176,15 +182,16 @@ impl Forwarder {
 
     fn on_leader_lost(&mut self, session: &Session) {
         self.unsynced.on_leader_lost();
-        self.missed_invalidations = session.info().has(ClientFlags::REDIRECT_TARGET);
-        if self.missed_invalidations || self.state.receives_invalidations() {
-            session.invalidate_cache();
+        self.missed_invalidations =
+            if self.is_root() { session.info().has(ClientFlags::REDIRECT_TARGET) } else { self.broadcasts() };
+        if self.missed_invalidations || self.state.receives_invalidations() || !self.is_root() {
+            self.invalidate_all(session);
         }
     }
 
     fn invalidate_if_missed(&mut self, session: &Session) {
         if std::mem::take(&mut self.missed_invalidations) {
-            session.invalidate_cache();
+            self.invalidate_all(session);
         }
     }
 
@@ -242,7 +249,7 @@ impl Forwarder {
         if let Some(uplink) = self.link.uplink() {
             let client = &session.connection().info;
             let open = Open {
-                client: client.id,
+                client: client.id | u64::from(self.standing.is_listener) << 63,
                 addr: client.addr.clone(),
                 laddr: client.laddr.clone(),
                 context: session.context(),
@@ -252,7 +259,15 @@ impl Forwarder {
             let (channel, context) = (uplink.add_channel(Arc::clone(client)), open.context.to_bytes());
             channel.send(Kind::Open, &open);
             channel.send(Kind::Admitted, &version);
-            self.remote = Some(RemoteSession { uplink, channel, context, is_mid_reply: false, is_blocked: false });
+            self.remote = Some(RemoteSession {
+                uplink,
+                channel,
+                context,
+                is_mid_reply: false,
+                is_blocked: false,
+                has_batch: false,
+                echoes: 0,
+            });
         }
     }
 
@@ -262,7 +277,7 @@ impl Forwarder {
                 Some(Frame::Output(output)) => self.apply(session, output),
                 Some(Frame::Outdated(wanted)) => Box::pin(self.admit_again(session, &remote.channel, wanted)).await,
                 Some(Frame::Misrouted(())) => self.is_misrouted = true,
-                Some(_) => session.close_after_reply(),
+                Some(frame) => self.on_group_frame(session, frame),
                 None if remote.channel.link.is_closed() => {
                     if remote.is_mid_reply {
                         session.abandon();
@@ -303,7 +318,7 @@ impl Forwarder {
                 session.info().set(ClientFlags::LINKED, !channel.link.is_closed());
                 session.show_leader_state(&state);
             }
-            self.state = *state;
+            self.set_state(*state);
             self.invalidate_if_missed(session);
         }
         self.note_progress(session, output.answered, output.blocked_at_ms, output.effects);
@@ -332,15 +347,17 @@ impl Forwarder {
 
     /// Writes the replies to the batch, and empties it. Returns it instead if its unanswered commands
     /// belong to other groups. `others` are the connection's other forwarders.
-    pub async fn flush(&mut self, session: &mut Session, others: &mut [&mut Forwarder]) -> Option<Batch> {
+    pub async fn flush(&mut self, session: &mut Session, mut others: Option<&mut Others<'_>>) -> Option<Batch> {
         let (started, waited_ms) = (Instant::now(), self.batch.waited_ms);
-        (self.batch.id, self.batch.since_ms) = (self.thread.take_lane(), session.wall_ms());
+        if self.batch.id.number == 0 {
+            (self.batch.id, self.batch.since_ms) = (self.thread.take_lane(), session.wall_ms());
+        }
         while !session.is_closing() && !session.info().is_killed() {
             self.catch_up(session).await;
             self.term = self.link.term.get();
             self.batch.may_have_lost_writes = self.unsynced.may_be_lost(self.term);
             if session.shared().is_follower() || !self.is_root() {
-                self.run_remotely(session, others).await;
+                self.run_remotely(session, others.as_deref_mut()).await;
             } else {
                 self.run_here(session).await;
             }
@@ -355,12 +372,15 @@ impl Forwarder {
                 self.thread.return_lane(self.batch.id);
                 break;
             }
+            if self.batch.answered >= self.pause_at {
+                return None;
+            }
             if !Box::pin(self.wait_for_leader(session)).await {
                 self.give_up(session);
                 break;
             }
-            for other in others.iter_mut() {
-                other.catch_up(session).await;
+            if let Some(others) = &mut others {
+                others.catch_up(session).await;
             }
             self.batch.waited_ms = waited_ms + started.elapsed().as_millis() as u64;
         }
@@ -374,7 +394,7 @@ impl Forwarder {
         self.batch.commands.push(request);
         self.batch.is_internal = true;
         self.take_output(session).await;
-        self.run_remotely(session, &mut []).await;
+        self.run_remotely(session, None).await;
         self.batch.clear();
         std::mem::take(&mut self.internal_reply)
     }
@@ -395,19 +415,26 @@ impl Forwarder {
         }
     }
 
-    async fn run_remotely(&mut self, session: &mut Session, others: &mut [&mut Forwarder]) {
+    async fn run_remotely(&mut self, session: &mut Session, mut others: Option<&mut Others<'_>>) {
         self.update_remote(session);
-        let Some(RemoteSession { uplink, channel, .. }) = self.remote.as_ref().filter(|_| !session.is_closing()) else {
+        let Some(RemoteSession { uplink, channel, has_batch, .. }) =
+            self.remote.as_ref().filter(|_| !session.is_closing())
+        else {
             return;
         };
         let uplink = Rc::clone(uplink);
         if self.batch.is_alone {
             self.share_scripts(session, &uplink);
         }
-        channel.send(Kind::Batch, &self.batch);
+        if !has_batch && !self.batch.is_answered() && !self.is_misrouted {
+            if let Some(applies) = self.standing.caching {
+                channel.send(Kind::Caching, &(applies && self.batch.answered == 0));
+            }
+            channel.send(Kind::Batch, &self.batch);
+        }
         self.batch.is_retry = true;
         while let Some(remote) = &self.remote
-            && !self.batch.is_answered()
+            && self.batch.answered < self.batch.len().min(self.pause_at)
             && !self.is_misrouted
             && !session.is_closing()
             && !session.info().is_killed()
@@ -415,17 +442,23 @@ impl Forwarder {
             if remote.is_blocked {
                 // The mailbox wakes this task for each frame.
                 let channel = Rc::clone(&remote.channel);
-                let has_news = || !channel.is_idle() || channel.link.is_closed();
+                let has_news = || {
+                    !channel.is_idle() || channel.link.is_closed() || others.as_ref().is_some_and(|it| it.have_news())
+                };
                 let news = future::poll_fn(|_| if has_news() { ().into() } else { std::task::Poll::Pending });
-                let mut news = future::or(news, session.timer((!others.is_empty()).then_some(OTHERS_INTERVAL)));
-                Box::pin(session.wait_blocked(&mut news)).await;
-                for other in others.iter_mut() {
-                    Box::pin(other.catch_up(session)).await;
+                let timer =
+                    session.timer(others.as_ref().is_some_and(|it| it.are_active(session)).then_some(OTHERS_INTERVAL));
+                Box::pin(session.wait_blocked(&mut future::or(news, timer))).await;
+                if let Some(others) = &mut others {
+                    others.catch_up(session).await;
                 }
             } else {
                 session.info().mailbox.notified().await;
             }
             self.take_output(session).await;
+        }
+        if let Some(remote) = &mut self.remote {
+            remote.has_batch = !self.batch.is_answered() && !self.is_misrouted;
         }
         self.batch.may_have_published |= !uplink.has_ended_cleanly.get();
     }

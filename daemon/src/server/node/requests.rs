@@ -11,13 +11,14 @@ use corering_engine::replication::ReadLevel;
 use corering_engine::{ShardId, TOGETHER};
 use corering_exec::errors::CommandError;
 use corering_groups::GroupId;
-use corering_resp::{Decoded, Decoder, Request, parse_i64};
+use corering_resp::{Decoded, Decoder, Protocol, Request, parse_i64};
 
 use super::forwarder::Forwarder;
 use super::replica_reads::{ReplicaAccess, is_replica_read};
-use super::router::Router;
+use super::router::{Router, Routing};
 use super::thread::{NodeThread, POLL_INTERVAL};
 use crate::command::admin::info;
+use crate::command::admin::pubsub::allowed_while_subscribed;
 use crate::command::admin::read_levels::unwrap_read;
 use crate::command::admit::may_forward;
 use crate::command::dispatch::{Resolved, resolve};
@@ -88,7 +89,7 @@ pub async fn serve(
         }
         let on_wake = async |session: &mut Session| {
             forwarder.catch_up(session).await;
-            router.catch_up(session).await;
+            router.catch_up(session, forwarder).await;
             session.send_messages().await;
         };
         if !session.has_read_ahead() && !receive(&server, &connection, session, &mut decoder, on_wake).await {
@@ -99,7 +100,7 @@ pub async fn serve(
         this.run_input(&connection, &mut decoder).await;
         this.session.interrupt_timing();
         this.forwarder.catch_up(&mut this.session).await;
-        this.router.catch_up(&mut this.session).await;
+        this.router.catch_up(&mut this.session, &mut this.forwarder).await;
         this.session.send_messages().await;
         this.session.shrink_buffers();
     }
@@ -114,6 +115,9 @@ impl NodeConnection {
     async fn run_input(&mut self, connection: &Connection, decoder: &mut Decoder) {
         self.forwarder.catch_up(&mut self.session).await;
         if self.forwarder.thread.forwards() {
+            if self.router.is_observing {
+                self.router.listeners.show(&self.session);
+            }
             self.session.outlives_engine = true;
             self.run_requests(decoder).await;
             self.flush().await;
@@ -146,9 +150,9 @@ impl NodeConnection {
         if !self.forwarder.batch.is_empty() {
             // Boxed, so that the future of an idle connection stays small.
             let NodeConnection { session, forwarder, router, .. } = self;
-            let unrouted = match forwarder.thread.node.groups.is_grown() {
+            let unrouted = match forwarder.thread.node.groups.is_grown() || router.is_observing {
                 true => Some(std::mem::take(&mut forwarder.batch)),
-                false => Box::pin(forwarder.flush(session, &mut [])).await,
+                false => Box::pin(forwarder.flush(session, None)).await,
             };
             if let Some(batch) = unrouted {
                 Box::pin(router.run(session, forwarder, batch)).await;
@@ -205,7 +209,12 @@ impl NodeConnection {
         }
         let Ok(Resolved::Run(entry)) = resolve(&self.last, request) else { return self.run_at_node(request).await };
         let (level, entry, request) = self.read_level(entry, request);
-        let route = self.route(entry, request);
+        let mut route = self.route(entry, request);
+        if self.router.is_observing
+            || self.session.info().is_subscriber() && self.forwarder.thread.node.groups.is_grown()
+        {
+            route = Box::pin(self.route_for_observer(entry, request, route)).await;
+        }
         if route == Route::Node {
             if entry.full_name == "info" {
                 Box::pin(self.fetch_leader_info(request)).await;
@@ -275,6 +284,28 @@ impl NodeConnection {
             }
             route => route,
         }
+    }
+
+    /// No leader of a grown cluster knows all of a client's watches and messages, so this node does
+    /// what depends on them.
+    async fn route_for_observer(&mut self, entry: &CommandEntry, request: Request<'_>, route: Route) -> Route {
+        let follows_messages = matches!(entry.command.name, "ping" | "echo" | "select") && !self.session.is_queueing();
+        if route != Route::Node && !follows_messages {
+            let is_refused = self.session.info().is_subscriber()
+                && self.session.protocol() == Protocol::Resp2
+                && !allowed_while_subscribed(entry.command.name);
+            if !is_refused {
+                return route;
+            }
+        }
+        self.flush().await;
+        let mut routing = Routing { router: &mut self.router, session: &mut self.session, root: &mut self.forwarder };
+        routing.pass_command(request);
+        if follows_messages {
+            routing.take_messages().await;
+            self.session.drain_mailbox();
+        }
+        Route::Node
     }
 
     fn add_to_batch(&mut self, entry: &CommandEntry, request: Request<'_>, route: Route, is_muted: bool) {

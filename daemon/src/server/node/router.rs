@@ -11,13 +11,16 @@ use corering_engine::Durability;
 use corering_engine::slots::SlotRange;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_groups::GroupId;
+use corering_resp::Request;
 
 use super::execute::reach_of;
 use super::forwarder::Forwarder;
-use super::thread::POLL_INTERVAL;
-use crate::command::reach::{CROSS_SLOT, Reach, UNSUPPORTED};
+use super::listeners::Listeners;
+use super::thread::{NodeThread, POLL_INTERVAL};
+use crate::command::admin::slot_map::redirection;
+use crate::command::reach::{CROSS_SLOT, Reach, refusal};
 use crate::connection::forwarding::batch::{Batch, Requests};
-use crate::connection::forwarding::state::Inherited;
+use crate::connection::forwarding::groups::Inherited;
 use crate::connection::{ReplyMode, Session};
 use crate::server::shard::ShardServer;
 
@@ -25,8 +28,62 @@ pub(super) const NO_OWNER: CommandError = CommandError::fixed("CLUSTERDOWN no gr
 
 /// A connection's forwarders for the data groups that it has used.
 pub struct Router {
+    pub(super) forwarders: Forwarders,
+    pub(super) listeners: Listeners,
+    /// The group whose forwarder is out of the map while it runs a batch.
+    pub(super) running: Option<GroupId>,
+    /// The client has watches, tracks keys or monitors.
+    pub is_observing: bool,
+    /// Its tracking has been in BCAST mode since before the current command.
+    pub(super) broadcasts: bool,
+    /// CLIENT CACHING applies to the next command.
+    pub(super) has_caching: bool,
+}
+
+pub(super) struct Forwarders {
     server: Rc<ShardServer>,
-    pub(super) forwarders: BTreeMap<GroupId, Forwarder>,
+    pub all: BTreeMap<GroupId, Box<Forwarder>>,
+}
+
+impl Forwarders {
+    pub fn new(server: &Rc<ShardServer>) -> Forwarders {
+        Forwarders { server: Rc::clone(server), all: BTreeMap::new() }
+    }
+
+    pub fn get_or_create(
+        &mut self,
+        thread: &Rc<NodeThread>,
+        group: GroupId,
+        set_up: impl FnOnce(&mut Forwarder),
+    ) -> &mut Forwarder {
+        self.all.entry(group).or_insert_with(|| {
+            let mut new = Forwarder::new(Rc::clone(thread), thread.link_to(group, &self.server), Default::default());
+            set_up(&mut new);
+            Box::new(new)
+        })
+    }
+}
+
+/// The connection's other sessions, while one runs a batch.
+pub struct Others<'a> {
+    router: &'a mut Router,
+    root: &'a mut Forwarder,
+}
+
+impl Others<'_> {
+    pub fn are_active(&self, session: &Session) -> bool {
+        self.router.is_observing || !self.root.is_stateless(session)
+    }
+
+    pub fn have_news(&self) -> bool {
+        let mut all = self.router.forwarders.all.values().chain(self.router.listeners.sessions.all.values());
+        self.root.has_news() || all.any(|forwarder| forwarder.has_news())
+    }
+
+    pub async fn catch_up(&mut self, session: &mut Session) {
+        Box::pin(self.root.catch_up(session)).await;
+        Box::pin(Routing { router: self.router, session, root: self.root }.catch_up()).await;
+    }
 }
 
 /// All that a connection needs to run one batch.
@@ -38,24 +95,35 @@ pub(super) struct Routing<'a> {
 
 impl Router {
     pub fn new(server: Rc<ShardServer>) -> Router {
-        Router { server, forwarders: BTreeMap::new() }
+        Router {
+            forwarders: Forwarders::new(&server),
+            listeners: Listeners::new(&server),
+            running: None,
+            is_observing: false,
+            broadcasts: false,
+            has_caching: false,
+        }
     }
 
     /// Below `sync`, WAIT needs to know which groups the connection has written to.
     pub fn is_stateless(&self, session: &Session) -> bool {
-        self.forwarders.values().all(|it| it.state().is_empty() && session.settings().durability == Durability::Sync)
+        self.listeners.is_unused()
+            && self
+                .forwarders
+                .all
+                .values()
+                .all(|it| it.state().is_empty() && session.settings().durability == Durability::Sync)
     }
 
     pub fn reset(&mut self) {
-        self.forwarders.clear();
+        *self = Router::new(Rc::clone(&self.forwarders.server));
     }
 
-    /// See [`Forwarder::catch_up`].
-    pub async fn catch_up(&mut self, session: &mut Session) {
-        for forwarder in self.forwarders.values_mut().filter(|forwarder| forwarder.state().is_active()) {
-            // HELLO and AUTH change how messages are encoded and who may get them.
-            forwarder.may_have_new_context = true;
-            Box::pin(forwarder.catch_up(session)).await;
+    /// See [`Forwarder::catch_up`], which `root` must have run.
+    pub async fn catch_up(&mut self, session: &mut Session, root: &mut Forwarder) {
+        let is_grown = root.thread.node.groups.is_grown() || root.standing.opening.is_some();
+        if is_grown && (self.is_observing || root.inherited(session) != Inherited::default()) {
+            Box::pin(Routing { router: self, session, root }.catch_up()).await;
         }
     }
 
@@ -64,6 +132,7 @@ impl Router {
         let mut routing = Routing { router: self, session, root };
         let reply_mode = routing.session.swap_reply_mode(if batch.is_muted { ReplyMode::Off } else { ReplyMode::On });
         while !batch.is_answered() && !routing.session.is_closing() && !routing.session.info().is_killed() {
+            let first = batch.answered;
             if let Err(error) = routing.run_next(&mut batch).await {
                 routing.session.fail(&error);
                 batch.answered += 1;
@@ -71,6 +140,12 @@ impl Router {
                     routing.session.unwatch();
                 }
             }
+            if routing.router.has_caching && batch.answered > first {
+                routing.pass_command(batch.commands.get(first.into()));
+            }
+        }
+        if routing.router.is_observing {
+            routing.router.listeners.show(routing.session);
         }
         routing.session.swap_reply_mode(reply_mode);
     }
@@ -83,17 +158,37 @@ impl Routing<'_> {
             batch.answered += 1;
             return Ok(());
         }
+        if !batch.is_alone
+            && batch.len() > batch.answered + 1
+            && self.session.info().orders_by_slot()
+            && Box::pin(self.run_in_slot_order(batch)).await
+        {
+            return Ok(());
+        }
+        self.run_part(batch, batch.len()).await
+    }
+
+    /// Like [`Routing::run_next`], for commands of one group before the position `limit`.
+    pub async fn run_part(&mut self, batch: &mut Batch, limit: u16) -> CommandResult {
         let slots = match reach_of(self.session, batch, batch.answered) {
             Reach::Keyless => SlotRange::EMPTY,
             Reach::Keys(span) => {
-                Some(self.range_of(span.lowest).await?).filter(|slots| span.is_within(*slots)).ok_or(CROSS_SLOT)?
+                let slots =
+                    Some(self.range_of(span.lowest).await?).filter(|slots| span.is_within(*slots)).ok_or(CROSS_SLOT)?;
+                // Cluster clients expect a transaction to be redirected before EXEC.
+                if batch.queued.is_none()
+                    && let Some(moved) = redirection(self.session, slots, span.first, batch.answered < batch.writes_end)
+                {
+                    return Err(moved);
+                }
+                slots
             }
-            Reach::AnyKey => return Err(CROSS_SLOT),
-            Reach::EachGroup | Reach::Unsupported => return Err(UNSUPPORTED),
+            Reach::EachGroup | Reach::Unsupported => {
+                return Err(refusal(batch.all_requests().skip(batch.answered.into())));
+            }
         };
         let first = batch.answered;
-        let end =
-            (first + 1..batch.len()).find(|at| !reach_of(self.session, batch, *at).fits(slots)).unwrap_or(batch.len());
+        let end = (first + 1..limit).find(|at| !reach_of(self.session, batch, *at).fits(slots)).unwrap_or(limit);
         let mut commands = Requests::default();
         (first..end).for_each(|at| commands.push(batch.commands.get(at.into())));
         let part = Batch {
@@ -132,41 +227,40 @@ impl Routing<'_> {
         Ok(())
     }
 
+    /// The forwarder for the connection's commands to a data group.
     pub fn forwarder(&mut self, group: GroupId) -> &mut Forwarder {
-        let (thread, server) = (&self.root.thread, &self.router.server);
-        self.router
-            .forwarders
-            .entry(group)
-            .or_insert_with(|| Forwarder::new(Rc::clone(thread), thread.link_to(group, server), Default::default()))
+        let inherited = Inherited { last_watch_id: 0, is_monitor: false, ..self.root.inherited(self.session) };
+        let Router { forwarders, broadcasts, has_caching, .. } = self.router;
+        let forwarder =
+            forwarders.get_or_create(&self.root.thread, group, |new| new.missed_invalidations = *broadcasts);
+        forwarder.inherit(&inherited);
+        forwarder.standing.caching =
+            inherited.tracking.is_some_and(|it| it.opt_in || it.opt_out).then_some(*has_caching);
+        forwarder.may_have_new_context = true;
+        forwarder
     }
 
     /// See [`Forwarder::flush`].
     pub async fn forward(&mut self, group: GroupId, batch: Batch) -> Option<Batch> {
         if group.is_root() {
+            let is_tracking = |it: Request<'_>| {
+                it.arg(0).eq_ignore_ascii_case(b"client") && it.arg(1).eq_ignore_ascii_case(b"tracking")
+            };
+            let changes_observers =
+                batch.all_requests().any(|it| is_tracking(it) || it.arg(0).eq_ignore_ascii_case(b"monitor"));
             (self.root.batch, self.root.may_have_new_context) = (batch, true);
-            return self.root.flush(self.session, &mut []).await;
-        }
-        let of_root = self.root.state().inherited();
-        let watch_ids = self.router.forwarders.values().map(|forwarder| forwarder.state().inherited().last_watch_id);
-        let inherited = Inherited {
-            lock_session: of_root.lock_session.or(self.session.lock_session()),
-            last_watch_id: watch_ids
-                .fold(of_root.last_watch_id.max(self.session.leader_state().inherited().last_watch_id), u64::max),
-        };
-        self.forwarder(group).inherit(inherited);
-        let (waiting_since, mut own) = (self.root.waiting_since, None);
-        let mut others = Vec::from_iter((!self.root.is_stateless(self.session)).then_some(&mut *self.root));
-        for (id, forwarder) in &mut self.router.forwarders {
-            if *id == group {
-                own = Some(forwarder);
-            } else if forwarder.state().is_active() {
-                others.push(forwarder);
+            let refused = self.root.flush(self.session, None).await;
+            if changes_observers {
+                Box::pin(self.establish_observers()).await;
             }
+            return refused;
         }
-        let own = own.expect("it was just created");
-        (own.batch, own.waiting_since, own.may_have_new_context) = (batch, waiting_since, true);
-        let refused = own.flush(self.session, &mut others).await;
-        self.root.waiting_since = own.waiting_since;
+        self.forwarder(group);
+        let mut own = self.router.forwarders.all.remove(&group).expect("it was just created");
+        (own.batch, own.waiting_since, self.router.running) = (batch, self.root.waiting_since, Some(group));
+        let refused = own.flush(self.session, Some(&mut Others { router: self.router, root: self.root })).await;
+        (self.root.waiting_since, self.router.running) = (own.waiting_since, None);
+        self.router.forwarders.all.insert(group, own);
         refused
     }
 }

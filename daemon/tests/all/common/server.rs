@@ -33,11 +33,12 @@ pub struct Server {
 
 impl Server {
     /// Starts a server in a new temporary directory. If `CORERING_TEST_ROLE` is `leader` or
-    /// `follower`, it is a cluster node with that role.
+    /// `follower`, it is a cluster node with that role. With `grown`, it is a node with four groups.
     pub fn start(flags: &[&str]) -> Server {
         match std::env::var("CORERING_TEST_ROLE").as_deref() {
             Ok("leader") => Server::start_node(flags, false),
             Ok("follower") => Server::start_node(flags, true),
+            Ok("grown") => Server::start_node(&[flags, &["--groups-per-node", "4"]].concat(), false),
             _ => Server::standalone(flags),
         }
     }
@@ -57,15 +58,21 @@ impl Server {
             own.extend(["--unixsocket", socket.to_str().unwrap()]);
         }
         let leader = Server::standalone(&own);
-        let started = Command::new(env!("CARGO_BIN_EXE_corering"))
-            .args(["cluster", "start", "--socket", &value_of(&own, "--unixsocket").unwrap()])
-            .envs(value_of(flags, "--requirepass").map(|password| ("CORERING_REQUIREPASS", password)))
-            .output()
-            .unwrap();
+        let run = |subcommand| {
+            Command::new(env!("CARGO_BIN_EXE_corering"))
+                .args(["cluster", subcommand, "--socket", &value_of(&own, "--unixsocket").unwrap()])
+                .envs(value_of(flags, "--requirepass").map(|password| ("CORERING_REQUIREPASS", password)))
+                .output()
+                .unwrap()
+        };
+        let started = run("start");
         let printed = String::from_utf8_lossy(&started.stdout);
         let invitation = printed.split_whitespace().skip_while(|word| *word != "--join").nth(1);
         let invitation = invitation.unwrap_or_else(|| panic!("no cluster was started: {started:?}"));
         super::until("it leads", || is_follower || leader.log_text().contains("now the leader"));
+        if flags.contains(&"--groups-per-node") {
+            ["grow", "balance"].map(run).iter().for_each(|output| assert!(output.status.success(), "{output:?}"));
+        }
         let (mut server, other) = match is_follower {
             true => (
                 Server::standalone(&[flags, &["--cluster-port", &second, "--join", invitation]].concat()),

@@ -42,6 +42,19 @@ fn pattern_keys(request: Request<'_>) -> Vec<acl::KeyRequirement<'_>> {
     vec![acl::KeyRequirement::prefix(index.unwrap_or(0), b"", KeyPermission::READ)]
 }
 
+/// The keys, each with its hash field if it has one, that BY and GET name for these elements.
+pub fn referenced_keys(request: Request<'_>, elements: &[&[u8]]) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
+    let (Ok(options), mut keys) = (SortOptions::parse(request, true), Vec::new()) else { return Vec::new() };
+    for pattern in options.by.iter().chain(&options.get) {
+        if let Pattern::Key { before, after, field } = pattern {
+            keys.extend(elements.iter().map(|element| ([&before[..], element, after].concat(), field.clone())));
+        }
+    }
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
 const GET: Access = Access::RO.or(Access::ACCESS);
 const PATTERN_KEYS: KeySpec = KeySpec::unknown(GET).noted(
     "For the optional BY/GET keyword. It is marked 'unknown' because the key names derive from the content of the key we sort",

@@ -1,0 +1,299 @@
+//! What Redis clients see of a cluster with several groups (docs/groups.md). The keys `a` to `d` are
+//! in four groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use corering_resp::Value;
+
+use crate::cluster_groups::{TAGS, admin, expect, grow, text};
+use crate::common::cluster::Cluster;
+use crate::common::{Client, SetOnDrop, until};
+
+fn one_node() -> Cluster {
+    let mut cluster = Cluster::unstarted(&["--groups-per-node", "4"]);
+    cluster.start(0, &[]);
+    cluster.invitation("start");
+    until("it leads", || cluster.logs().contains("now the leader"));
+    cluster
+}
+
+fn connect(port: u16, commands: &[&str]) -> Client {
+    let mut client = Client::connect(port);
+    client.stream().set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    for command in commands {
+        let reply = client.cmd(command);
+        assert!(!reply.is_error(), "{command}: {}", text(&reply));
+    }
+    client
+}
+
+#[track_caller]
+fn next(client: &mut Client) -> String {
+    match client.reply().unwrap() {
+        Value::Push(items) => text(&Value::Array(items)),
+        reply => text(&reply),
+    }
+}
+
+/// The messages that the client has been sent, sorted.
+fn messages(client: &mut Client) -> Vec<String> {
+    client.send(&["PING"]).unwrap();
+    let mut all =
+        Vec::from_iter(std::iter::repeat_with(|| next(client)).take_while(|it| !it.to_lowercase().starts_with("pong")));
+    all.sort();
+    all
+}
+
+/// Returns the client's id once its command is blocked.
+fn block(client: &mut Client, command: &str) -> i64 {
+    let (id, mut other) = (client.integer("CLIENT ID"), Client::connect(client.stream().peer_addr().unwrap().port()));
+    client.send_raw(format!("{command}\r\n").as_bytes()).unwrap();
+    let is_blocked = |word: &str| word.strip_prefix("flags=").is_some_and(|flags| flags.contains('b'));
+    until(command, || other.text(&format!("CLIENT LIST ID {id}")).split(' ').any(is_blocked));
+    id
+}
+
+#[track_caller]
+fn field(client: &mut Client, command: &str, name: &str) -> String {
+    let reply = text(&client.cmd(command));
+    reply.split(' ').skip_while(|word| *word != name).nth(1).expect(&reply).to_owned()
+}
+
+/// Increments a key in each quarter of the slots while `change` runs. Returns their last value.
+fn count_during(port: u16, change: impl FnOnce()) -> u32 {
+    let (mut client, is_over) = (connect(port, &["CLIENT ORDER SLOT"]), AtomicBool::new(false));
+    let pipeline = TAGS.map(|tag| format!("INCR n{{{tag}}}\r\nMGET n{{{tag}}} {{{tag}}}name\r\n")).concat().repeat(2);
+    TAGS.iter().for_each(|tag| client.ok(&format!("SET {{{tag}}}name {tag}")));
+    std::thread::scope(|scope| {
+        let stop = SetOnDrop(&is_over);
+        let writer = scope.spawn(|| {
+            let (mut count, mut is_last) = (0, false);
+            while !std::mem::replace(&mut is_last, is_over.load(Ordering::Relaxed)) {
+                client.send_raw(pipeline.as_bytes()).unwrap();
+                for _ in 0..2 {
+                    count += 1;
+                    for tag in TAGS {
+                        assert_eq!(
+                            [next(&mut client), next(&mut client)],
+                            [count.to_string(), format!("{count} {tag}")]
+                        );
+                    }
+                }
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            count
+        });
+        change();
+        drop(stop);
+        writer.join().unwrap()
+    })
+}
+
+const WATCHES: [&str; 3] = ["KEY.WATCH n PREFIX", "KEY.WATCH n{a}", "KEY.WATCH n{c} PREFIX"];
+
+/// Each of [`WATCHES`] reports each value of its keys once, in order and with rising versions.
+fn check_counts(watcher: &mut Client, count: u32) {
+    let mut last = BTreeMap::<String, (u32, u64)>::new();
+    while last.values().filter(|(value, _)| *value == count).count() < 6 {
+        let event = next(watcher);
+        let ["key-change", id, version, changes @ ..] = &Vec::from_iter(event.split(' '))[..] else {
+            panic!("{event}")
+        };
+        for change in changes.chunks(4) {
+            let now = (change[2].parse().unwrap(), version.parse().unwrap());
+            let before = last.insert(format!("{id} {}", change[1]), now).unwrap_or_default();
+            // The two increments of a pipeline may share a commit.
+            let is_next = now.0 == before.0 + 1 || now.0 == before.0 + 2 && now.0.is_multiple_of(2);
+            assert!(is_next && now.1 >= before.1, "{event} after {before:?}");
+        }
+    }
+}
+
+#[test]
+fn watches_tracking_services_and_cursors_go_on_while_the_cluster_grows() {
+    let cluster = one_node();
+    let port = cluster.port(0);
+    let [mut watcher, mut blocked] =
+        ["HELLO 2", "HELLO 3"].map(|hello| connect(port, &[&[hello][..], &WATCHES].concat()));
+    block(&mut blocked, "BLPOP {a}none {b}none 0");
+    let mut tracker = connect(port, &["HELLO 3", "CLIENT TRACKING ON BCAST PREFIX t"]);
+    let mut monitor = connect(port, &["MONITOR"]);
+    let mut client = connect(port, &["CACHE.LIMIT 1 100001 allkeys-lru"]);
+    let held = TAGS.map(|tag| {
+        client.cmd(&format!("MQ.SEND {tag} hello"));
+        client.cmd(&format!("SAGA.START {tag} input ID run TCC STEP pay"));
+        let (receive, claim) = (format!("MQ.RECEIVE {tag} VISIBILITY 600000"), format!("SAGA.CLAIM {tag}"));
+        (tag, text(&client.cmd(&receive)).split(' ').next().unwrap().to_owned(), field(&mut client, &claim, "token"))
+    });
+    for (tag, _, token) in &held {
+        assert!(!client.cmd(&format!("SAGA.EXTEND {tag} run {token} 600000")).is_error());
+    }
+    (0..40).for_each(|number| client.ok(&format!("SET key:{number} 1")));
+    let (mut cursor, mut keys) = ("0".to_owned(), BTreeSet::new());
+    let mut scan_on = || {
+        let reply = text(&client.cmd(&format!("SCAN {cursor} COUNT 3 MATCH key:*")));
+        let mut words = reply.split_whitespace().map(str::to_owned);
+        cursor = words.next().unwrap();
+        keys.extend(words);
+        cursor != "0"
+    };
+    let count = count_during(port, || {
+        assert!(scan_on());
+        grow(&cluster);
+        assert!(scan_on());
+        admin(&cluster, &["split", "0"]);
+    });
+    while scan_on() {}
+    assert_eq!(keys.len(), 40);
+    check_counts(&mut watcher, count);
+    check_counts(&mut blocked, count);
+    expect(
+        &mut watcher,
+        "GET a => ERR Can't execute…\nPING => pong…\nKEY.UNWATCH 1 9 => 1\nKEY.UNWATCH => 2\nGET a => Null",
+    );
+    assert!(messages(&mut tracker).contains(&"invalidate Null".to_owned()));
+    for (tag, receipt, token) in held {
+        client.ok(&format!("SET t{{{tag}}} 1"));
+        assert!(messages(&mut tracker).contains(&format!("invalidate t{{{tag}}}")));
+        while !next(&mut monitor).contains(&format!("t{{{tag}}}")) {}
+        let (reject, complete) =
+            (format!("MQ.REJECT {tag} {receipt} DEAD"), format!("SAGA.COMPLETE {tag} run {token}"));
+        connect(port, &["MULTI", "INCR done", &reject, &complete, "MQ.SEND log x", "EXEC"]);
+        assert!(text(&client.cmd(&format!("MQ.DEAD {tag}"))).contains("hello"));
+        assert_eq!(field(&mut client, &format!("SAGA.CLAIM {tag} BLOCK 0"), "phase"), "confirm");
+    }
+    assert_eq!(client.cmd("MQ.RECEIVE log COUNT 9").as_array().unwrap().len(), 4);
+    check_cache_limit(&mut client);
+}
+
+fn check_cache_limit(client: &mut Client) {
+    client.ok("SELECT 1");
+    (0..100).for_each(|number| client.ok(&format!("SET {number} {}", "x".repeat(3000))));
+    until("the whole cache is within its limit", || {
+        let [keys, evicted] =
+            ["keys", "evicted-keys"].map(|name| field(client, "CACHE.STATS", name).parse::<i64>().unwrap());
+        (10..=33).contains(&keys) && keys + evicted == 100 && client.integer("DBSIZE") == keys
+    });
+    assert_eq!(field(client, "CACHE.STATS", "limit-bytes"), "100001");
+}
+
+#[test]
+#[ignore = "three nodes with five groups each; `make soak` runs it"]
+fn watches_at_every_node_go_on_through_growth_and_the_loss_of_a_node() {
+    let mut cluster = crate::cluster_groups::three_nodes();
+    let mut watchers = [0, 1].map(|node| connect(cluster.port(node), &WATCHES));
+    let count = count_during(cluster.port(1), || {
+        grow(&cluster);
+        cluster.nodes[2].take().unwrap().kill();
+    });
+    watchers.iter_mut().for_each(|watcher| check_counts(watcher, count));
+    for check in [check_tracking, check_blocking, check_deadlock, check_pause, check_values] {
+        connect(cluster.port(1), &["FLUSHALL"]);
+        check(cluster.port(1));
+    }
+}
+
+#[test]
+fn tracking_blocking_locks_pauses_and_long_values_span_groups() {
+    let cluster = one_node();
+    grow(&cluster);
+    for check in [check_watch_ends, check_tracking, check_blocking, check_deadlock, check_pause, check_values] {
+        connect(cluster.port(0), &["FLUSHALL"]);
+        check(cluster.port(0));
+    }
+}
+
+fn check_watch_ends(port: u16) {
+    let mut watcher = connect(port, &["KEY.WATCH w PREFIX", "KEY.WATCH a FROM 0"]);
+    assert!(next(&mut watcher).starts_with("key-watch-end 2 COMPACTED"));
+    connect(port, &["MSET w{a} 1 w{b} 1"]);
+    assert!([(); 2].map(|()| next(&mut watcher)).iter().all(|event| event.starts_with("key-change 1 ")));
+    assert!(watcher.integer("KEY.PROGRESS 1") > 0);
+    expect(&mut watcher, "KEY.UNWATCH => 2\nMSET w{a} 2 w{b} 2 => OK\nPING => PONG\nKEY.PROGRESS 1 => ERR…");
+}
+
+fn check_tracking(port: u16) {
+    let (mut target, mut writer) = (connect(port, &[]), connect(port, &[]));
+    let redirect = format!("CLIENT TRACKING ON REDIRECT {}", target.integer("CLIENT ID"));
+    target.cmd("SUBSCRIBE __redis__:invalidate");
+    let _redirected = connect(port, &[&redirect, "GET d"]);
+    let mut cases = [
+        (&["CLIENT TRACKING ON", "GET a", "GET b"][..], "a b"),
+        (&["CLIENT TRACKING ON BCAST"], "a b c d"),
+        (&["CLIENT TRACKING ON OPTIN", "GET a", "CLIENT CACHING YES", "GET b", "GET c"], "b"),
+        (&["CLIENT TRACKING ON OPTIN", "CLIENT CACHING YES", "MULTI", "PTTL c", "GET c", "EXEC", "GET d"], "c"),
+        (&["CLIENT TRACKING ON OPTOUT", "CLIENT CACHING NO", "GET a", "CLIENT CACHING NO", "PING", "GET b"], "b"),
+        (&["CLIENT TRACKING ON", "GET a", "CLIENT TRACKING OFF", "GET a"], ""),
+        (&["CLIENT TRACKING ON", "MGET a b"], "a b"),
+    ]
+    .map(|(commands, keys)| (connect(port, &[&["HELLO 3"], commands].concat()), commands, keys));
+    expect(&mut writer, "MSET a 1 b 1 c 1 d 1 => OK\nEXISTS a b c d => 4\nDBSIZE => 4");
+    assert_eq!(next(&mut target), "message __redis__:invalidate d");
+    for (client, commands, keys) in &mut cases {
+        assert_eq!(messages(client).join(" ").replace("invalidate ", ""), *keys, "{commands:?}");
+    }
+}
+
+fn check_blocking(port: u16) {
+    let [mut first, mut second, mut writer] = [(); 3].map(|()| connect(port, &[]));
+    block(&mut first, "BLPOP a b 0");
+    block(&mut second, "BLPOP a b 0");
+    writer.integer("RPUSH b 1 2");
+    assert_eq!([next(&mut first), next(&mut second)], ["b 1", "b 2"]);
+    for command in ["BLPOP a 0", "BZPOPMIN a b 0"] {
+        let id = block(&mut first, command);
+        assert_eq!(writer.integer(&format!("CLIENT UNBLOCK {id} ERROR")), 1);
+        assert!(next(&mut first).starts_with("UNBLOCKED"));
+    }
+    expect(&mut writer, "XADD b 1 f old => 1-0\nXGROUP CREATE a g $ MKSTREAM => OK\nXGROUP CREATE b g $ => OK");
+    block(&mut first, "XREAD BLOCK 0 STREAMS a b c $ $ $");
+    block(&mut second, "XREADGROUP GROUP g me BLOCK 0 STREAMS a b > >");
+    writer.cmd("XADD b 2 f new");
+    assert_eq!([next(&mut first), next(&mut second)], ["b 2-0 f new"; 2]);
+    expect(&mut first, "XREAD BLOCK 20 STREAMS a b $ $ => Null\nXPENDING b g => 1 2-0 2-0 me 1");
+    block(&mut second, "XREADGROUP GROUP g me BLOCK 0 STREAMS a b > >");
+    writer.integer("DEL b");
+    assert!(second.reply().unwrap().is_error());
+}
+
+fn check_deadlock(port: u16) {
+    let mut clients =
+        ["a", "b"].map(|name| connect(port, &["SESSION.OPEN TTL 600000", &format!("LOCK.ACQUIRE {name}")]));
+    for (client, [held, wanted]) in clients.iter_mut().zip([["a", "b"], ["b", "a"]]) {
+        client.send_raw(format!("LOCK.ACQUIRE {wanted} BLOCK\r\nLOCK.RELEASE {held}\r\n").as_bytes()).unwrap();
+    }
+    let replies = clients.each_mut().map(next);
+    assert_eq!(replies.iter().filter(|reply| reply.starts_with("DEADLOCK")).count(), 1, "{replies:?}");
+}
+
+fn check_pause(port: u16) {
+    let mut operator = connect(port, &["CLIENT PAUSE 600000 WRITE"]);
+    let mut writers = [(); 2].map(|()| connect(port, &[]));
+    block(&mut writers[0], "SET a 1");
+    block(&mut writers[1], "MSET b 1 c 1");
+    expect(&mut operator, "EXISTS a b c => 0\nCLIENT UNPAUSE => OK");
+    assert_eq!(writers.each_mut().map(next), ["OK"; 2]);
+}
+
+fn check_values(port: u16) {
+    let (mut client, mut value) = (connect(port, &[]), vec![0; 17 << 20]);
+    fastrand::Rng::with_seed(0).fill(&mut value);
+    assert_eq!(text(&client.call(&[&b"MSET"[..], b"a", b"1", b"b", &value])), "OK");
+    assert!(client.cmd("MGET a b") == Value::Array(vec![Value::Bulk(b"1".to_vec()), Value::Bulk(value)]));
+    expect(
+        &mut client,
+        "
+        COPY a b DB 2 => 1
+        COPY a b DB 2 => 0
+        SELECT 2 => OK
+        GET b => 1
+        CLUSTER COUNTKEYSINSLOT 3300 => 1
+        CLUSTER GETKEYSINSLOT 3300 5 => b
+        CLUSTER COUNTKEYSINSLOT 16384 => ERR Invalid slot
+        MULTI => OK
+        DBSIZE => QUEUED
+        EXEC => ERR this request is not supported in a cluster with several groups: 'dbsize' goes from…",
+    );
+}
