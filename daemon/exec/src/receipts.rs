@@ -40,7 +40,9 @@ impl ReceiptOrder {
     }
 
     pub fn store_response(self, tx: &mut Tx<'_>, response: &Response) {
-        self.store(tx, || self.encode(response));
+        if !is_repeated(response) {
+            self.store(tx, || self.encode(response));
+        }
     }
 
     fn encode(self, response: &Response) -> Vec<u8> {
@@ -86,6 +88,11 @@ impl ReceiptOrder {
     }
 }
 
+/// A command that has met an intent runs again. A receipt would make its error final.
+fn is_repeated(response: &Response) -> bool {
+    matches!(response, Response::Failed(error) if error.cause().is_some_and(corering_engine::prepared::is_intent_conflict))
+}
+
 /// Returns the reply, or an error reply if it is too long for a receipt.
 pub fn storable(reply: &[u8]) -> &[u8] {
     if reply.len() > REPLY_LEN_MAX { REPLY_LOST } else { reply }
@@ -123,8 +130,12 @@ pub(crate) fn store_batch(tx: &mut Tx<'_>, orders: &[(ReceiptOrder, Option<usize
         }
         let mut receipt: Option<Receipt> = None;
         for (order, index) in neighbours {
+            let response = index.map_or(&Response::Ok, |index| &responses[index]);
+            if is_repeated(response) {
+                continue;
+            }
             reply.clear();
-            order.encode_to(index.map_or(&Response::Ok, |index| &responses[index]), &mut reply);
+            order.encode_to(response, &mut reply);
             match &mut receipt {
                 None => receipt = Some(Receipt::new(order.request, &reply)),
                 Some(receipt) => receipt.add(order.request.position, &reply),

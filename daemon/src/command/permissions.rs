@@ -31,10 +31,7 @@ struct Invocation<'a> {
 }
 
 /// All keys, lock names and key prefixes that a request needs permission for.
-pub(super) fn required_keys<'a>(
-    entry: &CommandEntry,
-    request: Request<'a>,
-) -> impl Iterator<Item = KeyRequirement<'a>> {
+pub fn required_keys<'a>(entry: &CommandEntry, request: Request<'a>) -> impl Iterator<Item = KeyRequirement<'a>> {
     let specs = entry.command.keys.iter().filter(|keys| !keys.access.has(Access::NOT_KEY));
     let keys = specs.flat_map(move |keys| {
         let need = need(key_access(entry, keys, request));

@@ -105,7 +105,7 @@ impl Watches {
     }
 
     pub fn remove(&mut self, id: u64, client: &ClientInfo) -> bool {
-        let removed = self.all.remove(&id);
+        let removed = self.all.remove(&id).inspect(|open| open.has_ended.set(true));
         client.set_watches(self.all.len());
         removed.inspect(|open| open.watch.iter().for_each(Watch::stop)).is_some()
     }
@@ -138,6 +138,8 @@ async fn forward_events(open: Rc<OpenWatch>, executor: Rc<dyn Executor>, client:
     loop {
         let event = watch.next().await;
         let (bytes, is_last) = match event {
+            // The next leader delivers the events that a removed watch has left in its queue.
+            _ if open.has_ended.get() => return,
             Ok(event) => (encode_event(id, &event, client.protocol()), false),
             // The watch was stopped, or the server is stopping.
             Err(Error::Closed) => return,

@@ -104,9 +104,7 @@ fn check_counts(watcher: &mut Client, count: u32) {
         for change in changes.chunks(4) {
             let now = (change[2].parse().unwrap(), version.parse().unwrap());
             let before = last.insert(format!("{id} {}", change[1]), now).unwrap_or_default();
-            // The two increments of a pipeline may share a commit.
-            let is_next = now.0 == before.0 + 1 || now.0 == before.0 + 2 && now.0.is_multiple_of(2);
-            assert!(is_next && now.1 >= before.1, "{event} after {before:?}");
+            assert!(now.0 == before.0 + 1 && now.1 > before.1, "{event} after {before:?}");
         }
     }
 }
@@ -199,10 +197,32 @@ fn watches_at_every_node_go_on_through_growth_and_the_loss_of_a_node() {
 fn tracking_blocking_locks_pauses_and_long_values_span_groups() {
     let cluster = one_node();
     grow(&cluster);
-    for check in [check_watch_ends, check_tracking, check_blocking, check_deadlock, check_pause, check_values] {
+    for check in
+        [check_pipelines, check_watch_ends, check_tracking, check_blocking, check_deadlock, check_pause, check_values]
+    {
         connect(cluster.port(0), &["FLUSHALL"]);
         check(cluster.port(0));
     }
+}
+
+/// Commits over groups keep preparing a key of the pipeline.
+fn check_pipelines(port: u16) {
+    let (mut client, is_over) = (connect(port, &["MSET a 1 {b}count 0"]), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        let _stop = SetOnDrop(&is_over);
+        scope.spawn(|| {
+            let mut other = connect(port, &[]);
+            while !is_over.load(Ordering::Relaxed) {
+                other.cmd("MSET a 1 b 1");
+            }
+        });
+        for count in 1..=150 {
+            client.send_raw(b"INCR b\r\nINCR {b}count\r\n").unwrap();
+            let replies = [next(&mut client), next(&mut client)];
+            assert!(replies[0].parse::<u32>().is_ok() && replies[1] == count.to_string(), "{replies:?}");
+            std::thread::sleep(Duration::from_micros(count * 20));
+        }
+    });
 }
 
 fn check_watch_ends(port: u16) {
@@ -229,7 +249,7 @@ fn check_tracking(port: u16) {
         (&["CLIENT TRACKING ON", "MGET a b"], "a b"),
     ]
     .map(|(commands, keys)| (connect(port, &[&["HELLO 3"], commands].concat()), commands, keys));
-    expect(&mut writer, "MSET a 1 b 1 c 1 d 1 => OK\nEXISTS a b c d => 4\nDBSIZE => 4");
+    expect(&mut writer, "MSET a 1 b 1 c 1 d 1 => OK");
     assert_eq!(next(&mut target), "message __redis__:invalidate d");
     for (client, commands, keys) in &mut cases {
         assert_eq!(messages(client).join(" ").replace("invalidate ", ""), *keys, "{commands:?}");

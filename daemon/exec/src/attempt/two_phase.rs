@@ -44,6 +44,11 @@ impl CommandContext {
     pub fn prepare_attempt(&self, attempt: &mut ScriptAttempt, prepare: Prepare) -> Pending<()> {
         let ScriptAttempt { guards, watched, mut draft, notifications, .. } = std::mem::take(attempt);
         attempt.notifications = notifications;
+        attempt.claim =
+            self.services.key_claims.for_prepare(watched.iter().map(WatchedKey::key), self.services.monotonic_ms());
+        if attempt.claim.is_none() {
+            return Pending::ready(Err(INTENT_CONFLICT));
+        }
         self.client().prepare(Prepare { guards, ..prepare }, move |tx, reads| {
             is_unchanged(&watched, tx)?.then_some(()).ok_or(INTENT_CONFLICT)?;
             reads.keys.extend(watched.iter().map(|watched| (watched.keyspace, watched.key.clone())));

@@ -136,6 +136,7 @@ impl Commands {
 
 impl Participant for Commands {
     fn new_draft(&self) -> Box<dyn Draft> {
+        self.ctx.services.key_claims.expect_prepares();
         let ctx = CommandContext { settings: Arc::clone(&self.ctx.services.settings()), ..self.ctx.clone() };
         Box::new(CommandDraft {
             leader: self.leader.clone(),

@@ -1,5 +1,7 @@
 //! What ties together the sessions that one client has at the leaders of several groups.
 
+use std::time::{Duration, Instant};
+
 use corering_engine::{CommitTs, SessionKey};
 use corering_groups::GroupId;
 
@@ -78,6 +80,17 @@ impl Session {
         }
     }
 
+    /// A commit over groups is acknowledged before its participants apply it and invalidate its keys.
+    /// This waits for those that are prepared now, but not for a coordinator that has failed.
+    async fn await_invalidations(&self) {
+        let (before, deadline) = (self.client().intents(), Instant::now() + 3 * self.settings().failover);
+        for prepared in before.list().filter(|it| self.tracks() && it.writes > 0 && !it.coordinator.is_empty()) {
+            while Instant::now() < deadline && self.client().intents().list().any(|it| it.name == prepared.name) {
+                self.sleep(Duration::from_millis(1)).await;
+            }
+        }
+    }
+
     /// Handles a frame that only the node of a grown cluster sends.
     pub async fn on_group_frame(&mut self, frame: Frame) {
         match frame {
@@ -91,6 +104,7 @@ impl Session {
             Frame::Caching(applies) => self.set_next_caching(applies),
             Frame::Invalidate(keys) => self.invalidate_keys(&keys),
             Frame::Echo(()) => {
+                self.await_invalidations().await;
                 self.send_messages().await;
                 self.remote.iter().for_each(|remote| remote.channel.send(Kind::Echo, &()));
             }

@@ -7,15 +7,18 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use corering_acl::KeyTarget;
 use corering_engine::receipts::{Outcome, RequestId, StoredResult};
 use corering_engine::{Expiry, Keys, ShardId, TOGETHER};
 use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::key_claims::Claim;
 use corering_exec::receipts::{ReceiptOrder, storable};
 use corering_exec::work::WorkKind;
 use corering_resp::Request;
 use corering_types::stream::streams::pin_last_ids;
 
-use crate::command::lock::locks;
+use crate::command::lock::{guard, locks};
+use crate::command::permissions::required_keys;
 use crate::command::reach::{Reach, lock_sessions};
 use crate::command::route::{Route, writes_in_steps};
 use crate::command::script;
@@ -29,8 +32,9 @@ use crate::server::connection::{REQUESTS_PER_YIELD, run_deferred, run_inline};
 
 const EXPIRED: CommandError =
     CommandError::fixed("UNKNOWN the command may or may not have been executed: its receipt has expired");
-const OVERTAKEN: CommandError =
-    CommandError::fixed("TRYAGAIN the command failed without effect, and its error was lost in a failover");
+const OVERTAKEN: CommandError = CommandError::fixed(
+    "TRYAGAIN the command failed without effect, in a failover or because a transaction held its key",
+);
 const INTERRUPTED: &[u8] =
     b"-UNKNOWN a failover interrupted the command: it may have been executed in whole or in part\r\n";
 
@@ -63,9 +67,11 @@ pub async fn execute(session: &mut Session, batch: &Batch) -> Option<Attempt> {
     if batch.is_internal {
         session.executor.capture();
     }
-    run_commands(session, batch).await;
+    let mut claim = None;
+    run_commands(session, batch, &mut claim).await;
     session.executor.ctx.receipt = None;
     session.settle().await;
+    drop(claim);
     session.swap_reply_mode(reply_mode);
     session.take_queue();
     drop(running);
@@ -90,7 +96,28 @@ async fn wait_for_subscribers(session: &Session, batch: &Batch) {
     }
 }
 
-async fn run_commands(session: &mut Session, batch: &Batch) {
+/// Claims the keys of the commands from `first` on, up to one that needs another group.
+async fn claim_keys(session: &Session, batch: &Batch, first: u16) -> Claim {
+    let mut keys = Vec::new();
+    for request in (first..batch.writes_end).map(|at| batch.commands.get(at.into())) {
+        let (before, Some(entry)) = (keys.len(), table::find_for_request(request)) else { continue };
+        let (entry, request) = guard::inner_command(entry, request).unwrap_or((entry, request));
+        keys.extend(required_keys(entry, request).map(|required| match required.target {
+            KeyTarget::Key(name) | KeyTarget::Prefix(name) => name,
+        }));
+        if keys.len() > before + 1 && !keys[before..].iter().all(|key| session.client().owns(key)) {
+            keys.truncate(before);
+            break;
+        }
+    }
+    let claim = session.ctx().services.key_claims.for_pipeline(keys.into_iter(), session.monotonic_ms());
+    while claim.must_wait(session.monotonic_ms()) && !session.is_attempt_over() {
+        session.sleep(Duration::from_micros(200)).await;
+    }
+    claim
+}
+
+async fn run_commands(session: &mut Session, batch: &Batch, claim: &mut Option<Claim>) {
     let mut outcomes = Vec::new();
     if batch.is_retry && batch.answered < batch.writes_end {
         match Box::pin(session.client().outcomes(batch.id, batch.writes_end, batch.since_ms)).await {
@@ -127,6 +154,16 @@ async fn run_commands(session: &mut Session, batch: &Batch) {
                 return;
             }
             admitted = admit_lock_sessions(session, batch, request).await;
+            if is_spanning && claim.is_some() {
+                session.settle().await;
+                *claim = None;
+            } else if !is_spanning
+                && claim.is_none()
+                && position + 1 < batch.writes_end
+                && session.ctx().services.key_claims.are_needed()
+            {
+                *claim = Some(Box::pin(claim_keys(session, batch, position)).await);
+            }
         }
         let outcome = match earlier {
             _ if admitted.is_err() => admitted,
