@@ -15,7 +15,7 @@ fn one_node() -> Cluster {
     let mut cluster = Cluster::unstarted(&["--groups-per-node", "4"]);
     cluster.start(0, &[]);
     cluster.invitation("start");
-    until("it leads", || cluster.logs().contains("now the leader"));
+    until("commands outlive its engine", || cluster.logs().contains("now apply to all nodes"));
     cluster
 }
 
