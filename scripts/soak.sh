@@ -65,8 +65,11 @@ soak_clients() (
     # These steps build the daemon and install the clients.
     bash scripts/test.sh python node
     export CORERING_TEST_SERVER=$target/debug/corering CORERING_TEST_TAKE_OVERS=100 PYTHONDONTWRITEBYTECODE=1
-    (cd daemon/tests/redis_py && "$python" -m pytest -q -s -p no:cacheprovider test_cluster_clients.py soak_workers.py)
-    for file in cluster_clients.test.mjs bullmq.soak.mjs; do node --test "$target/node-test/$file"; done
+    (cd daemon/tests/redis_py && "$python" -m pytest -q -s -p no:cacheprovider test_cluster_clients.py soak_workers.py soak_slot_port.py)
+    export CORERING_TEST_ROOT=$PWD
+    for file in cluster_clients.test.mjs bullmq.soak.mjs slot_port.soak.mjs; do node --test "$target/node-test/$file"; done
+    (cd daemon/tests/redis_py && CORERING_TEST_ROLE=grown "$python" -m pytest -q -p no:cacheprovider test_programs.py)
+    CORERING_TEST_ROLE=grown node --test "$target/node-test/bullmq.test.mjs"
     PYTHON=$python bash scripts/backends.sh
 )
 
@@ -79,11 +82,16 @@ soak_migration() (
 )
 
 soak_seeds() {
-    local until=$((SECONDS + minutes * 60)) first
+    local until=$((SECONDS + minutes * 60)) first skipped
     export NEXTEST_PROFILE=soak
     WALKS=20000 bash scripts/cargo.sh test corering-raft --lib random_walk
     CORERING_TEST_FAILOVERS=1000 bash scripts/cargo.sh test corering --test all --test anchor -- cluster_exactly_once
     CORERING_TEST_ROLE=follower bash scripts/cargo.sh test corering --test all --test anchor
+    mapfile -t skipped < <(sed '/^#/d; s/^/--skip\n/' scripts/grown-differences.txt)
+    CORERING_TEST_ROLE=grown bash scripts/cargo.sh test corering --test all --test anchor -- "${skipped[@]}" \
+        {blocking,client_pause,dumps,eviction,field_expiry,locks,migrate,pipelines,pubsub,revocation,streams,tracking,watch}:: \
+        services::{atomicity,commands}::
+    bash scripts/cargo.sh test corering --test all --test anchor -- --ignored cluster_group_clients
     bash scripts/cargo.sh test corering-peers --test smoke -- --ignored
     while :; do
         first=$((RANDOM * 32768 + RANDOM))

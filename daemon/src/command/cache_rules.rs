@@ -4,7 +4,7 @@
 //! Guards: a command is refused before it starts, so an EXEC or a script is never cut off after its
 //! first write.
 
-use corering_engine::Keyspace;
+use corering_engine::{Client, Keyspace};
 use corering_exec::errors::CommandResult;
 use corering_resp::Request;
 use corering_types::args::parse_database;
@@ -88,8 +88,26 @@ fn apply_in_general(session: &Session, entry: &CommandEntry, request: Request<'_
     }
     let touches = || !session.info().has(ClientFlags::NO_TOUCH) || entry.command.name == "touch";
     if entry.read_keys != ReadKeys::None && !session.is_queueing() && touches() {
-        let specs = entry.command.keys.iter().filter(|spec| entry.read_keys == ReadKeys::All || is_source(spec));
-        specs.flat_map(|spec| spec.positions(request)).for_each(|at| client.touch(keyspace, request.arg(at)));
+        touch(client, keyspace, entry, request);
+    }
+    Ok(())
+}
+
+fn touch(client: &Client, keyspace: Keyspace, entry: &CommandEntry, request: Request<'_>) {
+    let specs = entry.command.keys.iter().filter(|spec| entry.read_keys != ReadKeys::Sources || is_source(spec));
+    specs.flat_map(|spec| spec.positions(request)).for_each(|at| client.touch(keyspace, request.arg(at)));
+}
+
+/// Applies the rules to a part of another group's transaction. An error ends all of that transaction.
+pub fn apply_to_part(client: &Client, keyspace: Keyspace, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
+    let Some(limit) = client.cache_limit(keyspace) else { return Ok(()) };
+    let (entry, request) = guard::inner_command(entry, request).unwrap_or((entry, request));
+    let bytes: u64 = request.skip(1).iter().map(|arg| arg.len() as u64).sum();
+    if entry.command.flags.has(Flags::DENYOOM) && (bytes > limit.bytes || !client.cache_admits(keyspace, 0)) {
+        client.refuse_cache_write(keyspace)?;
+    }
+    if entry.read_keys != ReadKeys::None {
+        touch(client, keyspace, entry, request);
     }
     Ok(())
 }

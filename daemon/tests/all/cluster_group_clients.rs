@@ -175,6 +175,10 @@ fn check_cache_limit(client: &mut Client) {
         (10..=33).contains(&keys) && keys + evicted == 100 && client.integer("DBSIZE") == keys
     });
     assert_eq!(field(client, "CACHE.STATS", "limit-bytes"), "100001");
+    // A participant's share is as binding as the coordinator's.
+    expect(client, "SELECT 2 => OK\nCACHE.LIMIT 2 40000 noeviction => OK");
+    let mut replies = (0..20).map(|number| text(&client.cmd(&format!("MSET a 1 {{d}}{number} {}", "x".repeat(3000)))));
+    assert!(replies.any(|reply| reply.starts_with("OOM")));
 }
 
 #[test]

@@ -161,6 +161,8 @@ impl CommandDraft {
         if !leader.client.slots().is_some_and(|slots| Reach::of(entry, request).fits(slots)) {
             return Err(CallError::Unavailable);
         }
+        crate::command::cache_rules::apply_to_part(&leader.client, self.ctx.keyspace, entry, request)
+            .map_err(call_error)?;
         for key in lock_sessions(entry, request, self.ctx.lock_session) {
             leader.admit_session(key).await?;
         }
