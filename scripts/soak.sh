@@ -89,7 +89,7 @@ soak_seeds() {
     CORERING_TEST_ROLE=follower bash scripts/cargo.sh test corering --test all --test anchor
     mapfile -t skipped < <(sed '/^#/d; s/^/--skip\n/' scripts/grown-differences.txt)
     CORERING_TEST_ROLE=grown bash scripts/cargo.sh test corering --test all --test anchor -- "${skipped[@]}" \
-        {blocking,client_pause,dumps,eviction,field_expiry,locks,migrate,pipelines,pubsub,revocation,streams,tracking,watch}:: \
+        {blocking,client_pause,dumps,eviction,field_expiry,locks,migrate,pipelines,pubsub,revocation,scripts,streams,tracking,transactions,watch}:: \
         services::{atomicity,commands}::
     bash scripts/cargo.sh test corering --test all --test anchor -- --ignored cluster_group_clients
     bash scripts/cargo.sh test corering-peers --test smoke -- --ignored
