@@ -173,7 +173,7 @@ impl Validation {
     }
 
     /// Checks that all reads and scans would return the same results now.
-    fn check_reads(&self, tx: &Tx<'_>) -> Result<()> {
+    pub(super) fn check_reads(&self, tx: &Tx<'_>) -> Result<()> {
         let fail = |error| Err(Error::Tx(error));
         for (key, seen) in self.checked_reads() {
             if !is_read_current(tx, key, seen)? {

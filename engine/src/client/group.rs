@@ -67,6 +67,12 @@ impl Client {
         self.get_with(SESSIONS, &session_key(id), |found| found.is_some())
     }
 
+    /// Queues the loss of a lock of another group for [`Client::take_loss`].
+    #[doc(hidden)]
+    pub fn record_loss(&self, lost: &crate::LockLost) {
+        self.shared.sessions.record_loss(lost);
+    }
+
     /// Stores a session of the root group as a guest, which lives until [`Client::kill_session`].
     #[doc(hidden)]
     pub fn add_guest_session(&self, key: SessionKey, SessionInfo { ttl_ms, label, .. }: SessionInfo) -> Pending<()> {

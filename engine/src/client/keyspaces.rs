@@ -69,6 +69,23 @@ fn create(tx: &mut Tx<'_>, name: &[u8], occupied: &BTreeSet<Keyspace>) -> Result
     Err(Error::invalid(format!("all {NAMED_KEYSPACES_MAX} numbers for named keyspaces are in use; drop a keyspace")))
 }
 
+pub(super) fn open(tx: &mut Tx<'_>, name: &[u8], must_be_new: bool, occupied: &BTreeSet<Keyspace>) -> Result<Keyspace> {
+    match number_of(tx, name)? {
+        Some(_) if must_be_new => Err(Error::invalid(format!("the keyspace \"{}\" exists", name.escape_ascii()))),
+        Some(found) => Ok(found),
+        None => create(tx, name, occupied),
+    }
+}
+
+pub(super) fn remove(tx: &mut Tx<'_>, name: &[u8]) -> Result<bool> {
+    let Some(number) = number_of(tx, name)? else { return Ok(false) };
+    tx.delete_range(ScanRange::all(number))?;
+    store_limit(tx, number, None)?;
+    tx.delete(CATALOG, &name_key(name))?;
+    put(tx, &number_key(number), &[])?;
+    Ok(true)
+}
+
 impl Client {
     /// Returns the keyspace with this name, and creates it if there is none. The number is the same
     /// after a restart, in backups and on replicas, until the keyspace is dropped.
@@ -90,16 +107,13 @@ impl Client {
             Ok(occupied) => (name.to_vec(), occupied),
             Err(error) => return Pending::ready(Err(error)),
         };
-        self.run_over(Keys::All, Vec::new(), durable(), move |tx| match number_of(tx, &name)? {
-            Some(_) if must_be_new => Err(Error::invalid(format!("the keyspace \"{}\" exists", name.escape_ascii()))),
-            Some(found) => Ok(found),
-            None => create(tx, &name, &occupied),
-        })
+        self.run_over(Keys::All, Vec::new(), durable(), move |tx| open(tx, &name, must_be_new, &occupied))
     }
 
     /// The numbers in which keys are stored. They are collected once per open, because that visits
     /// every key of the memtables.
-    fn occupied_keyspaces(&self) -> Result<Arc<BTreeSet<Keyspace>>> {
+    #[doc(hidden)]
+    pub fn occupied_keyspaces(&self) -> Result<Arc<BTreeSet<Keyspace>>> {
         if let Some(known) = self.shared.occupied_keyspaces.get() {
             return Ok(Arc::clone(known));
         }
@@ -141,14 +155,7 @@ impl Client {
         if let Err(error) = check_name(&name).and_then(|()| self.shared.check_writable()) {
             return Pending::ready(Err(error));
         }
-        self.run_over(Keys::All, Vec::new(), durable(), move |tx| {
-            let Some(number) = number_of(tx, &name)? else { return Ok(false) };
-            tx.delete_range(ScanRange::all(number))?;
-            store_limit(tx, number, None)?;
-            tx.delete(CATALOG, &name_key(&name))?;
-            put(tx, &number_key(number), &[])?;
-            Ok(true)
-        })
+        self.run_over(Keys::All, Vec::new(), durable(), move |tx| remove(tx, &name))
     }
 
     /// Fails if `keyspace` is the number of a dropped keyspace. Reads do not check this: they find

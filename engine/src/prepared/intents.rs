@@ -124,6 +124,11 @@ impl IntentSet {
         self.standing_at(CommitTs::MAX).map(|holder| &holder.info)
     }
 
+    /// Lists the transactions whose resolve is not visible yet.
+    pub fn blocking(&self) -> impl Iterator<Item = &PreparedInfo> {
+        self.unretired().map(|holder| &holder.info)
+    }
+
     /// Returns whether a read of the key would fail.
     pub fn blocks_read(&self, keyspace: Keyspace, key: &[u8], clock: &dyn Clock) -> bool {
         self.unretired().any(|holder| holder.holds_key(keyspace, key, Access::Read(clock)))

@@ -42,6 +42,12 @@ pub struct Barrier {
 }
 
 impl Barrier {
+    /// The arguments of [`Barrier::new`].
+    #[doc(hidden)]
+    pub fn arguments(&self) -> (&[u8], Phase, Option<Duration>) {
+        (&self.id, self.phase, self.retention_ms.map(Duration::from_millis))
+    }
+
     /// `id` is the task's [`barrier_id`](super::saga::Task::barrier_id). The state is kept for
     /// `retention`, which must outlast the run, or else for ever.
     pub fn new(id: &[u8], phase: Phase, retention: Option<Duration>) -> Result<Barrier> {

@@ -154,6 +154,8 @@ pub(crate) enum Deferred {
     },
     DeleteRange(Range),
     Call(Call<UpdateResult>),
+    /// A call without a result.
+    Effect(Call<()>),
 }
 
 impl Deferred {
@@ -166,7 +168,8 @@ impl Deferred {
         match self {
             Deferred::Update { update: Update::PutSequential { .. }, .. }
             | Deferred::DeleteRange(_)
-            | Deferred::Call(_) => None,
+            | Deferred::Call(_)
+            | Deferred::Effect(_) => None,
             Deferred::Update { keyspace, key, .. } | Deferred::Write { keyspace, key, .. } => Some((*keyspace, key)),
         }
     }
@@ -175,6 +178,7 @@ impl Deferred {
     pub fn add_shards(&self, ring: &Ring, shards: &mut BTreeSet<ShardId>) {
         match self {
             Deferred::Update { key, .. } | Deferred::Write { key, .. } => _ = shards.insert(ring.owner_of_key(key)),
+            Deferred::Effect(call) => _ = shards.insert(ring.owner_of_key(call.key().1)),
             Deferred::Call(call) => _ = shards.insert(ring.owner_of_key(call.key().1)),
             Deferred::DeleteRange(_) if shards.len() == usize::from(ring.shards()) => {}
             Deferred::DeleteRange(_) => shards.extend((0..ring.shards()).map(ShardId)),
@@ -188,6 +192,7 @@ impl Deferred {
             Deferred::Write { key, write, .. } => write.bytes(key),
             Deferred::DeleteRange(range) => range_bytes(range),
             Deferred::Call(call) => call.bytes(),
+            Deferred::Effect(call) => call.bytes(),
         }
     }
 
@@ -196,7 +201,7 @@ impl Deferred {
             Deferred::Update { key, update, .. } => update.check_sizes(key),
             Deferred::Write { key, write, .. } => check_sizes(key, write.op().value_len()),
             Deferred::DeleteRange(range) => check_deletable(range.keyspace).and(tombstone_of(range)).map(drop),
-            Deferred::Call(_) => Ok(()),
+            Deferred::Call(_) | Deferred::Effect(_) => Ok(()),
         }
     }
 
@@ -216,7 +221,7 @@ impl Deferred {
             Deferred::Update { key, update, .. } => update.preview(key, current)?,
             Deferred::Write { write, .. } => write.to_value(),
             Deferred::DeleteRange(_) => None,
-            Deferred::Call(_) => current,
+            Deferred::Call(_) | Deferred::Effect(_) => current,
         };
         Ok(next.filter(|value| !value.expiry.is_past(now_ms)))
     }
@@ -230,6 +235,7 @@ impl Deferred {
             Deferred::Write { keyspace, key, write } => tx.apply_buffered(*keyspace, key, write).map(|()| None),
             Deferred::DeleteRange(range) => tx.delete_range(range.clone()).map(|()| None),
             Deferred::Call(call) => call.run(tx).map(Some),
+            Deferred::Effect(call) => call.run(tx).map(|()| None),
         }
     }
 }

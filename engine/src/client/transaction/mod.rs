@@ -5,6 +5,7 @@
 //! only if its reads are still valid.
 
 pub(super) mod cursor;
+mod parts;
 mod range_deletes;
 mod reads;
 mod savepoints;
@@ -99,7 +100,8 @@ pub struct TransactionId(pub u128);
 const RANDOM_BITS: u32 = 80;
 
 impl TransactionId {
-    fn new(until_ms: u64, random: impl Fn() -> u64) -> TransactionId {
+    #[doc(hidden)]
+    pub fn new(until_ms: u64, random: impl Fn() -> u64) -> TransactionId {
         let random = u128::from(random()) << 64 | u128::from(random());
         let until = u128::from(until_ms.min((1 << (128 - RANDOM_BITS)) - 1));
         TransactionId(until << RANDOM_BITS | random >> (128 - RANDOM_BITS))

@@ -148,7 +148,7 @@ impl Transaction {
         self.defer_with_result(Deferred::call(call))
     }
 
-    fn defer_with_result(&mut self, op: Deferred) -> Result<usize> {
+    pub(super) fn defer_with_result(&mut self, op: Deferred) -> Result<usize> {
         let index = self.deferred.updates;
         check_limit("blind updates", index + 1, UPDATES_MAX)?;
         self.defer(op)?;

@@ -236,6 +236,10 @@ impl Sessions {
 
     pub fn notify_lost(&self, lost: &LockLost) {
         self.listeners.read().iter().for_each(|listener| listener(lost));
+        self.record_loss(lost);
+    }
+
+    pub fn record_loss(&self, lost: &LockLost) {
         if let Some(session) = self.get(lost.session) {
             session.losses.add(lost);
         }
