@@ -9,6 +9,8 @@
 //! applied their drafts (law 24).
 //! Crash leaves: decisions, which the next leader delivers, and prepared participants, which ask.
 
+pub(crate) mod interactive;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;

@@ -77,6 +77,15 @@ pub enum Call {
     },
     /// To the coordinator's group: whether it has committed. `None` while it is running.
     Outcome(TxnId),
+    /// A step of a snapshot of all groups.
+    PauseFor {
+        owner: u64,
+        step: crate::pause::PauseStep,
+    },
+    /// Ask for the outcomes of all prepared transactions.
+    Settle,
+    /// To the root group, for the lock's session.
+    LockLost(corering_engine::LockLost),
 }
 
 /// `token` names the state of the draft. It is zero before the first command.
@@ -87,6 +96,7 @@ pub enum TxnStep {
     Validate { token: u64 },
     Prepare { token: u64 },
     Resolve { commits: bool },
+    Report,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -106,11 +116,13 @@ wire_enums! {
         0 => IsRemoved(replica), 1 => Snapshot(stream), 2 => Sessions { wanted, guests },
         3 => Flush, 4 => Pause(attempt), 5 => Capture(attempt), 6 => WriteBackup { attempt, dir },
         7 => Txn { id, step }, 8 => Outcome(id),
+        20 => PauseFor { owner, step }, 21 => Settle, 22 => LockLost(lost),
     }
     StreamEvent { 0 => Chunk { number, bytes }, 1 => Taken(count), 2 => Closed }
     TxnStep {
         0 => Reserve, 1 => Run { token, command }, 2 => Validate { token }, 3 => Prepare { token },
         4 => Resolve { commits },
+        20 => Report,
     }
     CallError { 0 => Unavailable, 1 => Failed(reason), 2 => Conflict }
 }

@@ -1,4 +1,4 @@
-//! Gives a group to one owner for a moment: a backup, or a transaction that keeps losing conflicts.
+//! Gives a group to one owner for a moment: a backup, a snapshot, or a transaction that keeps losing conflicts.
 //! Other requests wait for admission meanwhile, and other transactions can neither prepare nor decide.
 //!
 //! Guards: a hold ends by itself, so a lost owner blocks nothing.
@@ -21,9 +21,10 @@ pub(crate) struct Gate {
     owner: Mutex<u64>,
     /// By the monotonic clock, or zero. It changes only under the lock.
     until_ns: AtomicU64,
-    /// A split is coming. Only the replica's thread uses these two.
+    /// A split is coming. A prepare counts itself before it reads this.
     pub refuses_prepares: AtomicBool,
     pub prepares_in_flight: AtomicUsize,
+    pub announcement: crate::pause::Announcement,
 }
 
 impl Leader {
@@ -37,8 +38,7 @@ impl Leader {
     }
 
     pub(crate) fn is_held_by(&self, owner: u64) -> bool {
-        let current = self.gate.owner.lock();
-        *current == owner && self.is_held()
+        self.hold_of(owner).is_some()
     }
 
     pub(crate) fn is_open_to(&self, owner: u64) -> bool {
@@ -51,7 +51,17 @@ impl Leader {
         }
     }
 
-    fn try_hold(&self, owner: u64, time_ns: u64) -> bool {
+    /// Names the owner's present hold.
+    pub(crate) fn hold_of(&self, owner: u64) -> Option<u64> {
+        let current = self.gate.owner.lock();
+        (*current == owner && self.is_held()).then(|| self.gate.until_ns.load(SeqCst))
+    }
+
+    pub(crate) fn is_preparing(&self) -> bool {
+        self.gate.prepares_in_flight.load(SeqCst) > 0
+    }
+
+    pub(crate) fn try_hold(&self, owner: u64, time_ns: u64) -> bool {
         let mut current = self.gate.owner.lock();
         if !self.is_held() {
             *current = owner;
@@ -77,11 +87,16 @@ impl Leader {
     }
 
     pub(crate) async fn await_resolves(&self, time_ns: u64, executor: &dyn Executor) -> CallResult<()> {
-        let are_done = || self.gate.prepares_in_flight.load(SeqCst) == 0 && !self.client.has_intents();
+        let are_done = || !self.is_preparing() && !self.client.has_intents();
         self.poll(time_ns, executor, || are_done() || planted(Canary::IgnorePrepared)).await
     }
 
-    async fn poll(&self, time_ns: u64, executor: &dyn Executor, condition: impl Fn() -> bool) -> CallResult<()> {
+    pub(crate) async fn poll(
+        &self,
+        time_ns: u64,
+        executor: &dyn Executor,
+        condition: impl Fn() -> bool,
+    ) -> CallResult<()> {
         let deadline_ns = self.now_ns() + time_ns;
         while !condition() {
             if self.now_ns() >= deadline_ns {

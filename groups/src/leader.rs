@@ -236,6 +236,11 @@ impl Groups {
             Call::Flush => encoded(leader.client.flush_memtables().await.map_err(CallError::from)),
             Call::Pause(attempt) => encoded(leader.pause(attempt, self.failover_ns(), &**executor).await),
             Call::Txn { id, step } => self.participate(leader, drafts, id, step, &**executor).await,
+            Call::PauseFor { owner, step } => {
+                encoded(leader.step_pause(owner, step, self.failover_ns() / 2, &**executor).await)
+            }
+            Call::Settle => self.ask_for_outcomes(leader, drafts, &**executor).await,
+            Call::LockLost(lost) => return leader.client.record_loss(&lost),
             Call::Outcome(id) => encoded(leader.outcome(id).await),
             Call::Capture(attempt) => encoded(leader.capture(attempt).await),
             Call::WriteBackup { attempt, dir } => encoded(leader.write_backup(attempt, &dir)),

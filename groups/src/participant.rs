@@ -17,12 +17,16 @@ use corering_engine::{Pending, Result};
 
 use crate::coordinator::check_payload;
 use crate::frames::{Call, TxnStep};
-use crate::tasks::run_each;
+use crate::tasks::{join_all, run_each};
 use crate::{CallError, CallResult, Groups, Leader, TxnId};
 
 /// Gives the commands of transactions their meaning, for one leader.
 pub trait Participant: Send + Sync {
     fn new_draft(&self) -> Box<dyn Draft>;
+    /// The first command may choose among several kinds of draft.
+    fn new_draft_for(&self, _command: &[u8]) -> Box<dyn Draft> {
+        self.new_draft()
+    }
 }
 
 /// The reads and writes of one transaction in one group.
@@ -33,6 +37,10 @@ pub trait Draft {
     fn validate(&self) -> Pending<bool>;
     /// Calls [`Client::prepare`](corering_engine::Client::prepare), which must fail unless they do.
     fn prepare(&mut self, prepare: Prepare) -> LocalFuture<'_, CallResult<()>>;
+    /// What the prepare has computed for the coordinator.
+    fn report(&self) -> Vec<u8> {
+        Vec::new()
+    }
     /// Calls [`Client::resolve`](corering_engine::Client::resolve). After a failover, it is called on
     /// a new draft.
     fn commit(self: Box<Self>, name: Vec<u8>) -> LocalFuture<'static, Result<()>>;
@@ -113,7 +121,9 @@ impl Groups {
             TxnStep::Reserve => leader.hold(id.number, self.failover_ns() / 2, executor).await?,
             TxnStep::Run { token, command } => {
                 leader.await_open(id.number, executor).await;
-                let mut draft = if token == 0 { leader.new_draft()? } else { drafts.take(id, token)? };
+                let participant = leader.participant.get().ok_or(CallError::Unavailable)?;
+                let mut draft =
+                    if token == 0 { participant.new_draft_for(&command) } else { drafts.take(id, token)? };
                 let reply = draft.run(&command, executor).await.and_then(check_payload);
                 // After an error the coordinator may still validate, to learn whether it stands.
                 let next = if reply.is_ok() { self.root.host.random_u64().max(1) } else { token };
@@ -127,9 +137,33 @@ impl Groups {
                 drafts.put(id, Some(token), draft);
                 holds.await?.then_some(()).ok_or(CallError::Conflict)?;
             }
+            TxnStep::Report => {
+                let report =
+                    drafts.0.borrow().get(&id).filter(|(token, _)| token.is_none()).map(|(_, draft)| draft.report());
+                return check_payload(report.ok_or(CallError::Conflict)?.to_wire());
+            }
             TxnStep::Prepare { token } => leader.prepare(drafts, id, token).await?,
             TxnStep::Resolve { commits } => leader.resolve(drafts, id, commits).await?,
         }
+        Ok(Vec::new())
+    }
+
+    async fn ask_for_outcome(&self, leader: &Leader, drafts: &Drafts, id: TxnId, executor: &dyn Executor) {
+        if let Ok(Some(commits)) = self.call(executor, id.coordinator, Call::Outcome(id)).await {
+            // After a failure it is asked for again.
+            let _ = leader.resolve(drafts, id, commits).await;
+        }
+    }
+
+    pub(crate) async fn ask_for_outcomes(
+        &self,
+        leader: &Leader,
+        drafts: &Drafts,
+        executor: &dyn Executor,
+    ) -> CallResult {
+        let intents = leader.client.intents();
+        let ids = intents.blocking().filter_map(|prepared| TxnId::from_wire(&prepared.coordinator));
+        join_all(ids.map(|id| self.ask_for_outcome(leader, drafts, id, executor))).await;
         Ok(Vec::new())
     }
 
@@ -151,10 +185,7 @@ impl Groups {
                 );
             };
             Box::pin(async move {
-                if let Ok(Some(commits)) = self.call(executor, id.coordinator, Call::Outcome(id)).await {
-                    // After a failure it is asked for again.
-                    let _ = leader.resolve(drafts, id, commits).await;
-                }
+                self.ask_for_outcome(leader, drafts, id, executor).await;
                 asking.borrow_mut().remove(&id);
             }) as LocalFuture<'_, ()>
         })
