@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the C, C++ and Python suites against other backends than a directory, after `make test` has built them.
-# Usage: bash scripts/backends.sh [shared] [server] [cluster] [partitions]
+# Usage: bash scripts/backends.sh [shared] [server] [cluster] [grown] [partitions]
 #
 # PYTHON: an interpreter with the package and the tests' dependencies. `partitions` needs user namespaces.
 set -euo pipefail
@@ -9,7 +9,7 @@ target=${CARGO_TARGET_DIR:-$PWD/target}
 python=${PYTHON:-$target/python-test/clean/bin/python}
 built=$target/backends
 export CORERING_TEST_SERVER=$target/debug/corering CORERING_TEST_PROGRAMS=$built PYTHONDONTWRITEBYTECODE=1
-[ $# -gt 0 ] || set -- shared server cluster partitions
+[ $# -gt 0 ] || set -- shared server cluster grown partitions
 
 bash scripts/cargo.sh build "corering corering-ffi"
 mkdir -p "$built"

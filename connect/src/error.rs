@@ -46,6 +46,13 @@ impl Error {
         self.status.may_have_committed()
     }
 
+    /// The engine's own error, if it has stopped.
+    #[doc(hidden)]
+    pub fn engine_failure(&self) -> Option<engine::Error> {
+        let closed = (self.status == CORERING_ERROR_CLOSED).then_some(engine::Error::Closed);
+        self.poisoned.clone().map(engine::Error::Poisoned).or(closed)
+    }
+
     pub(crate) fn invalid(what: impl Into<String>) -> Error {
         engine::Error::invalid(what).into()
     }

@@ -19,9 +19,12 @@
 
 mod client;
 mod error;
+#[doc(hidden)]
+pub mod groups;
 pub mod op;
 #[doc(hidden)]
 pub mod protocol;
+mod routing;
 pub mod server;
 pub mod service;
 mod shared;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::engine::replication::ReadLevel;
 use crate::engine::services::saga::Phase;
+use crate::engine::slots::SlotRange;
 use crate::engine::wire::Wire;
 use crate::engine::*;
 use crate::op::Op;
@@ -63,12 +64,34 @@ pub struct Hello {
     pub keyspaces: Vec<(Keyspace, Vec<u8>)>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub struct Welcome {
     pub shards: u16,
     pub durability: Durability,
     pub request_bytes_max: usize,
+    /// The slots that this connection serves, if the cluster has several groups.
+    pub slots: Option<SlotRange>,
+    /// The first slots of the groups that the server knows of.
+    pub groups: Vec<u16>,
 }
+
+/// With several groups, a transaction begins at its first call, in the group of that call's key.
+pub struct LateBegin {
+    pub slot: u16,
+    pub id: TransactionId,
+    pub age: Duration,
+}
+
+/// A point in the history of one group.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct GroupVersion {
+    /// The group's slots at that point. `None`: the cluster has not grown.
+    pub slots: Option<SlotRange>,
+    /// `None`: the split that created the group.
+    pub version: Option<CommitTs>,
+}
+
+pub type Versions = Vec<GroupVersion>;
 
 /// The part of a request that may differ between its attempts.
 #[derive(Clone, Copy, Default)]
@@ -119,16 +142,21 @@ pub struct WatchPage {
     /// Where a new watch would continue after these updates.
     pub progress: CommitTs,
     pub end: Option<Error>,
+    pub slots: Option<SlotRange>,
+    /// No later page has a change of the keys that the group has given away.
+    pub is_past_splits: bool,
 }
 
 wire_structs! {
     Hello { version, client, generation, durability, keyspaces }
-    Welcome { shards, durability, request_bytes_max }
+    Welcome { shards, durability, request_bytes_max, slots, groups }
+    GroupVersion { slots, version }
+    LateBegin { slot, id, age }
     Header { id, wait_ms, lane, repeat_age_ms, is_pipelined }
     CursorOptions { range, keys_only, strings_only }
     PageRequest { from, is_backward, len }
     WatchSpec { keyspace, keys, options }
-    WatchPage { updates, progress, end }
+    WatchPage { updates, progress, end, slots, is_past_splits }
 }
 
 message! {
@@ -241,20 +269,20 @@ message! {
         11 => MultiGet { source: Source, keyspace: Keyspace, keys: Vec<&'a [u8]> },
         12 => KindOf { source: Source, keyspace: Keyspace, key: &'a [u8] },
         13 => OwnerOf { keyspace: Keyspace, key: &'a [u8] },
-        14 => Snapshot,
+        14 => Snapshot { slot: u16 },
         15 => Cursor { source: Source, options: CursorOptions },
         16 => Page { object: u64, page: PageRequest },
         17 => Count { source: Source, options: CursorOptions, limit: u64 },
         18 => Estimate { source: Source, range: ScanRange },
         /// Opens the watch if the connection does not have it, and takes its next changes.
-        19 => Watch { object: u64, spec: WatchSpec },
+        19 => Watch { object: u64, slot: Option<u16>, starts_at_split: bool, spec: WatchSpec },
 
         20 => Op { op: Op, guards: Vec<Guard>, options: WriteOptions },
         21 => Batch { writes: &'a [u8], guards: Vec<Guard>, options: WriteOptions },
         22 => Service { op: ServiceOp<'a>, level: Option<Durability> },
         23 => Sync,
 
-        30 => Begin { options: TransactionOptions },
+        30 => Begin { options: TransactionOptions, late: Option<LateBegin> },
         31 => Tx { object: u64, op: TxOp<'a> },
         32 => Fate { id: TransactionId },
         33 => Pause { number: Option<TxNumber>, attempt: u32 },
@@ -266,7 +294,7 @@ message! {
         41 => Locks { from: LockCursor, at_most: usize, shown_max: usize },
         42 => Session { op: SessionOp },
 
-        50 => Load { order: LoadOrder },
+        50 => Load { slot: u16, order: LoadOrder },
         51 => LoadPut { object: u64, writes: &'a [u8] },
         52 => LoadProgress { object: u64 },
         53 => LoadCommit { object: u64 },
@@ -316,7 +344,7 @@ impl Request<'_> {
             | MultiGet { .. }
             | KindOf { .. }
             | OwnerOf { .. }
-            | Snapshot
+            | Snapshot { .. }
             | Cursor { .. }
             | Page { .. }
             | Count { .. }

@@ -142,6 +142,30 @@ impl corering_stats {
         Ok(corering_stats::of(counted, snapshots, transactions, engine.client().session_count(), &backups))
     }
 
+    /// Adds the counters of another group. Each latency is that of the slower group.
+    pub(crate) fn add_group(&mut self, other: &corering_stats) {
+        macro_rules! combine {
+            ($how:path: $($field:ident)*) => { $(self.$field = $how(self.$field, other.$field);)* };
+        }
+        let slower = |a: corering_latency, b: corering_latency| corering_latency {
+            count: a.count + b.count,
+            p50_ns: a.p50_ns.max(b.p50_ns),
+            p99_ns: a.p99_ns.max(b.p99_ns),
+            p999_ns: a.p999_ns.max(b.p999_ns),
+            max_ns: a.max_ns.max(b.max_ns),
+        };
+        combine!(slower: hopped appended queued durable applied);
+        combine!(u64::max: tx_oldest_ms tx_age_ms_max lock_wait_ms_max keep_log_gap keep_log_lag_ms);
+        combine!(u64::saturating_add:
+            writes write_bytes flushes flushed_bytes checkpoints merges stalls undurable_bytes replay_bytes
+            log_file_bytes memory_bytes sealed_memtables tables table_bytes waiting snapshots tx_begun tx_committed
+            tx_rolled_back tx_aborted_changed tx_aborted_kept tx_aborted_wounded tx_aborted_too_old tx_failed tx_waits
+            tx_open tx_retried tx_age_ms_total lock_names lock_holds lock_waiters lock_grants lock_refused lock_waits
+            lock_wait_ms_total lock_timeouts lock_cancelled lock_deadlocks lock_expired lock_orphaned lock_fenced
+            backup_lost_ranges
+        );
+    }
+
     fn of(
         shards: &[ShardStats],
         snapshots: u64,

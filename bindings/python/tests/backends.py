@@ -18,7 +18,7 @@ import redis
 
 T = TypeVar("T")
 
-#: What the `db` fixture is: directory, shared, server or cluster.
+#: What the `db` fixture is: directory, shared, server, cluster, or grown: one node with four groups.
 BACKEND = os.environ.get("CORERING_TEST_BACKEND", "directory")
 _SMALL = ["--shards", "2", "--memtable-bytes", "1mb", "--segment-bytes", "1mb"]
 
@@ -113,3 +113,12 @@ def cluster(path: Path, start: Callable[..., Server] = Server) -> Iterator[Clust
         nodes += [stack.enter_context(contextlib.closing(start(path / name, "--join", invitation))) for name in "12"]
         until(lambda: sum(node["does"] != "follows" for node in nodes[0].command("CLUSTER", "STATUS")["nodes"]) == 3)
         yield Cluster(nodes)
+
+
+@contextlib.contextmanager
+def grown(path: Path) -> Iterator[Server]:
+    with contextlib.closing(Server(path, "--groups-per-node", 4)) as node:
+        for subcommand in "start", "grow", "balance":
+            output = tool("cluster", subcommand, "--url", f"redis://{node.address}")
+        assert "4 groups" in output
+        yield node

@@ -9,7 +9,7 @@ from typing import Any
 import corering
 import pytest
 
-from .backends import BACKEND, Server, cluster
+from .backends import BACKEND, Server, cluster, grown
 
 #: Small sizes, so that tests reach sealed memtables and several segments.
 SMALL: dict[str, Any] = {
@@ -32,6 +32,8 @@ def db(tmp_path: Path) -> Iterator[corering.Database]:
             opened = corering.open(path, shared=True, **SMALL)
         elif BACKEND == "server":
             opened = corering.connect(stack.enter_context(contextlib.closing(Server(path))).url)
+        elif BACKEND == "grown":
+            opened = corering.connect(stack.enter_context(grown(path)).url)
         else:
             assert BACKEND == "cluster"
             nodes = stack.enter_context(cluster(path))

@@ -11,7 +11,7 @@ from typing import Union
 import pytest
 import redis
 
-from .backends import BACKEND, Cluster, Server, cluster
+from .backends import BACKEND, Cluster, Server, cluster, grown
 
 BUILT = Path(os.environ["CORERING_TEST_PROGRAMS"])
 
@@ -44,6 +44,8 @@ def test_suite(name: str, tmp_path: Path) -> None:
                     served[path] = servers.enter_context(contextlib.closing(Server(home)))
                 elif BACKEND == "cluster" and path not in served:
                     served[path] = servers.enter_context(cluster(home))
+                elif BACKEND == "grown" and path not in served:
+                    served[path] = servers.enter_context(grown(home))
                 if name == "cursors.c.test" and served:
                     seed_collections(served[path].url)
                 elif name == "cursors.c.test":

@@ -56,9 +56,15 @@ impl Channel {
         self.track(request, self.start(request, wait, false))
     }
 
-    pub(super) fn track<T: for<'a> Wire<'a>>(self: &Arc<Self>, request: &Request<'_>, id: Result<u64>) -> Call<T> {
+    pub(super) fn track<T: for<'a> Wire<'a>>(
+        self: &Arc<Self>,
+        request: &Request<'_>,
+        started: Result<(Arc<Channel>, u64)>,
+    ) -> Call<T> {
+        let (channel, id) =
+            started.map_or_else(|error| (Arc::clone(self), Err(error)), |(channel, id)| (channel, Ok(id)));
         let decoder = Decoder { decode: |bytes| T::from_wire(bytes), effect: request.effect() };
-        Call { channel: Arc::clone(self), id: Some(id), decoder }
+        Call { channel, id: Some(id), decoder }
     }
 }
 
@@ -81,7 +87,7 @@ impl<T> Call<T> {
 
     pub fn wait(mut self) -> Result<T> {
         let id = self.claim()?;
-        self.decoder.run(self.channel.wait(id))
+        self.decoder.run(self.channel.wait(id, &mut None))
     }
 
     pub fn canceller(&self) -> Canceller {
@@ -128,8 +134,10 @@ pub(super) struct Object {
 
 impl Object {
     pub fn create<T: for<'a> Wire<'a>>(channel: &Arc<Channel>, request: &Request<'_>) -> Result<(Object, T)> {
-        let call = channel.call(request);
-        Ok((Object { channel: Arc::clone(channel), id: call.id() }, call.wait()?))
+        let (mut call, mut moved_to) = (channel.call(request), None);
+        let id = call.claim()?;
+        let reply = call.channel.wait(id, &mut moved_to);
+        Ok((Object { channel: moved_to.unwrap_or_else(|| Arc::clone(&call.channel)), id }, call.decoder.run(reply)?))
     }
 
     pub fn free(&self) {

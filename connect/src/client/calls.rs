@@ -55,15 +55,9 @@ pub struct Calls {
     /// Callbacks to run once the lock is released.
     pub ready: Vec<(Callback, Result<Vec<u8>>)>,
     idle_lanes: Vec<u64>,
-    last_id: u64,
 }
 
 impl Calls {
-    pub fn new_id(&mut self) -> u64 {
-        self.last_id += 1;
-        self.last_id
-    }
-
     pub fn take_lane(&mut self) -> u64 {
         self.idle_lanes.pop().unwrap_or_else(|| random() | 1)
     }

@@ -4,6 +4,8 @@
 //! worker reconnects, so a caller meets its deadline however long that takes. Callbacks run without
 //! the lock.
 
+mod children;
+
 use std::cell::Cell;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering::*};
@@ -13,12 +15,15 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{EventfdFlags, eventfd};
 
+use self::children::Children;
 use super::calls::{Callback, Calls, Entry};
 use super::dial::{Dialed, Dialer, Target, is_transient};
+use super::groups::Common;
 use super::link::{self, Link, READ_BYTES, READ_TIMEOUT};
 use super::{lock, random};
 use crate::engine::runtime::Clock;
 use crate::engine::runtime::host::SystemClock;
+use crate::engine::slots::SLOTS;
 use crate::engine::wire::Wire;
 use crate::protocol::{Effect, Header, ReplyFrame, Request, Welcome};
 use crate::signals::without_signals;
@@ -46,6 +51,7 @@ pub fn set_deadline(deadline: Option<Instant>) -> Option<Instant> {
 
 pub struct Channel {
     pub dialer: Dialer,
+    pub common: Arc<Common>,
     /// From the first connection.
     pub welcome: OnceLock<Welcome>,
     /// Counts the replies.
@@ -61,6 +67,7 @@ struct State {
     /// While there is no link: since when, and why.
     link: std::result::Result<Link, (Instant, Error)>,
     calls: Calls,
+    children: Children,
     /// The read buffer. `None` while a thread reads.
     buffer: Option<Vec<u8>>,
     /// No deadline is earlier.
@@ -97,10 +104,15 @@ fn pause(failures: u32) -> Duration {
 
 impl Channel {
     pub fn new(dialer: Dialer) -> Result<Arc<Channel>> {
+        Channel::with(dialer, Arc::default(), 0..SLOTS)
+    }
+
+    fn with(dialer: Dialer, common: Arc<Common>, slots: std::ops::Range<u16>) -> Result<Arc<Channel>> {
         let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).map_err(std::io::Error::from)?;
         let state = State {
             link: Err((Instant::now(), Error::disconnected("no server has answered"))),
             calls: Calls::default(),
+            children: Children::new(slots),
             buffer: Some(vec![0; READ_BYTES]),
             next_sweep: Instant::now(),
             request_bytes_max: crate::protocol::FRAME_BYTES_MAX,
@@ -108,7 +120,7 @@ impl Channel {
             is_closed: false,
         };
         let (welcome, replies, clock_offset_ms) = Default::default();
-        Ok(Arc::new(Channel { dialer, welcome, replies, clock_offset_ms, wake, state: Mutex::new(state) }))
+        Ok(Arc::new(Channel { dialer, common, welcome, replies, clock_offset_ms, wake, state: Mutex::new(state) }))
     }
 
     /// Returns an unconnected channel to the same database. Waits for no lock of this one.
@@ -121,7 +133,7 @@ impl Channel {
 
     fn learn_from(&self, other: &Channel) {
         self.dialer.first_nodes.get_or_init(|| other.dialer.first_nodes.get().cloned().unwrap_or_default());
-        other.welcome.get().inspect(|welcome| _ = self.welcome.set(**welcome));
+        other.welcome.get().inspect(|welcome| _ = self.welcome.set(Welcome::clone(welcome)));
         self.clock_offset_ms.store(other.clock_offset_ms.load(Relaxed), Relaxed);
     }
 
@@ -155,7 +167,10 @@ impl Channel {
     }
 
     fn attach(&self, state: &mut State, Dialed { mut link, welcome, wall_ms }: Dialed) {
-        self.welcome.get_or_init(|| welcome);
+        self.welcome.get_or_init(|| welcome.clone());
+        if let Err(error) = self.hand_over(state, &welcome) {
+            return state.calls.give_up(None, |_| true, || error.clone());
+        }
         self.set_clock(wall_ms);
         let (now, max) = (Instant::now(), welcome.request_bytes_max.saturating_sub(HEADER_BYTES_MAX));
         state.request_bytes_max = max;
@@ -177,11 +192,17 @@ impl Channel {
     }
 
     pub fn new_id(&self) -> u64 {
-        lock(&self.state).calls.new_id()
+        self.common.last_id.fetch_add(1, Relaxed) + 1
     }
 
     /// Starts a call that may wait for `wait`. A pipelined call is sent with the next flush or wait.
-    pub fn start(self: &Arc<Self>, request: &Request<'_>, wait: Duration, is_pipelined: bool) -> Result<u64> {
+    /// Returns the channel of its group, and its id.
+    pub fn start(
+        self: &Arc<Self>,
+        request: &Request<'_>,
+        wait: Duration,
+        is_pipelined: bool,
+    ) -> Result<(Arc<Channel>, u64)> {
         let (now, mut bytes) = (Instant::now(), Vec::with_capacity(256));
         request.encode(&mut bytes);
         let mut wait_until = now.checked_add(wait);
@@ -195,7 +216,10 @@ impl Channel {
             None => wait_until.and_then(|until| until.checked_add(self.dialer.options.timeout)),
         };
         let mut state = lock(&self.state);
-        if state.is_closed {
+        if let Some(child) = state.children.serving(|| request.slot()) {
+            drop(state);
+            return child.start(request, wait, is_pipelined);
+        } else if state.is_closed {
             return Err(Error::closed());
         } else if bytes.len() > state.request_bytes_max {
             return Err(too_large(state.request_bytes_max));
@@ -206,7 +230,7 @@ impl Channel {
                 state.lose_link(Error::disconnected("the server closed the connection"), now);
             }
         }
-        let (id, effect) = (state.calls.new_id(), request.effect());
+        let (id, effect) = (self.new_id(), request.effect());
         let lane = if effect == Effect::Receipted { state.calls.take_lane() } else { 0 };
         let changed_object = request.changed_object();
         let mut entry = Entry {
@@ -231,7 +255,7 @@ impl Channel {
             self.flush_locked(&mut state);
             self.unlock(state);
         }
-        Ok(id)
+        Ok((Arc::clone(self), id))
     }
 
     fn flush_locked(&self, state: &mut State) {
@@ -263,16 +287,23 @@ impl Channel {
     /// Ends a call's wait as if it had timed out.
     pub fn cancel(self: &Arc<Self>, id: u64) {
         let is_open = lock(&self.state).calls.open.get_mut(&id).map(|entry| entry.wait_until = Some(entry.started));
-        is_open.inspect(|()| self.notify(&Request::Cancel { call: id }));
+        match is_open {
+            Some(()) => self.notify(&Request::Cancel { call: id }),
+            None => self.children().iter().for_each(|child| child.cancel(id)),
+        }
     }
 
-    pub fn wait(self: &Arc<Self>, id: u64) -> Result<Vec<u8>> {
+    /// Sets `moved_to` if another channel has finished the call.
+    pub fn wait(self: &Arc<Self>, id: u64, moved_to: &mut Option<Arc<Channel>>) -> Result<Vec<u8>> {
         let (mut state, mut is_first) = (lock(&self.state), true);
         self.flush_locked(&mut state);
         loop {
             if let Some(result) = state.calls.finished.remove(&id) {
                 self.unlock(state);
                 return result;
+            } else if let Some(child) = state.children.moved.remove(&id) {
+                self.unlock(state);
+                return Arc::clone(moved_to.insert(child)).wait(id, moved_to);
             }
             if state.link.is_ok() && state.buffer.is_some() {
                 state = self.read(state, std::mem::take(&mut is_first));
@@ -290,6 +321,10 @@ impl Channel {
 
     pub fn on_ready(self: &Arc<Self>, id: u64, callback: Callback) {
         let mut state = lock(&self.state);
+        if let Some(child) = state.children.moved.remove(&id) {
+            drop(state);
+            return child.on_ready(id, callback);
+        }
         match state.calls.finished.remove(&id) {
             Some(result) => state.calls.ready.push((callback, result)),
             None => _ = state.calls.callbacks.insert(id, callback),
@@ -449,6 +484,7 @@ impl Channel {
         if std::mem::replace(&mut lock(&self.state).is_closed, true) {
             return Ok(());
         }
+        self.children().iter().try_for_each(Channel::close)?;
         self.notify(&Request::Close);
         let (mut state, deadline) = (lock(&self.state), self.deadline());
         while state.link.is_ok() && !state.calls.open.is_empty() && Instant::now() < deadline {

@@ -33,12 +33,11 @@ pub enum Target {
         addresses: Vec<String>,
         tls: Option<Arc<ClientConfig>>,
         accepts_follower: bool,
+        /// The first slot of a data group. `None`: the root group, or the only one.
+        group: Option<u16>,
     },
     /// Without options, this process never becomes the owner.
-    Directory {
-        path: PathBuf,
-        options: Option<Options>,
-    },
+    Directory { path: PathBuf, options: Option<Options> },
 }
 
 pub struct Dialer {
@@ -49,6 +48,8 @@ pub struct Dialer {
     pub owner: OnceLock<Owner>,
     /// The cluster's nodes at the first connection. A forked child can read this without a lock.
     pub first_nodes: OnceLock<Vec<String>>,
+    /// The cluster's nodes, as the last one reported them to the dialer of any group.
+    nodes: Arc<Mutex<Vec<String>>>,
     client: u128,
     state: Mutex<DialState>,
 }
@@ -56,8 +57,6 @@ pub struct Dialer {
 #[derive(Default)]
 struct DialState {
     generation: u64,
-    /// The cluster's nodes, as the last one reported them.
-    nodes: Vec<String>,
     /// The address that was tried last.
     last: String,
 }
@@ -124,7 +123,7 @@ fn refusal(line: &str) -> Error {
 
 impl Dialer {
     pub fn new(target: Target, options: ConnectOptions, keyspaces: OpenKeyspaces) -> Dialer {
-        let (messages, owner, first_nodes, state) = Default::default();
+        let (messages, owner, first_nodes, nodes, state) = Default::default();
         Dialer {
             target,
             options,
@@ -132,9 +131,19 @@ impl Dialer {
             messages,
             owner,
             first_nodes,
+            nodes,
             client: u128::from(random()) << 64 | u128::from(random()),
             state,
         }
+    }
+
+    /// Returns a dialer for a data group of the same cluster.
+    pub fn for_group(&self, first_slot: u16) -> Dialer {
+        let mut target = self.target.clone();
+        if let Target::Servers { group, .. } = &mut target {
+            *group = Some(first_slot);
+        }
+        Dialer { nodes: Arc::clone(&self.nodes), ..Dialer::new(target, self.options.clone(), self.keyspaces.clone()) }
     }
 
     /// Tries each address once. `BUSY` means that a server is running, but is slow or does not lead.
@@ -144,7 +153,8 @@ impl Dialer {
             Target::Directory { path, options } => return self.dial_owner(state, path, options.as_ref(), deadline),
             Target::Servers { addresses, .. } => addresses,
         };
-        let known = if state.nodes.is_empty() { self.first_nodes.get().unwrap_or(addresses) } else { &state.nodes };
+        let nodes = lock(&self.nodes).clone();
+        let known = if nodes.is_empty() { self.first_nodes.get().unwrap_or(addresses) } else { &nodes };
         let mut left: VecDeque<String> =
             addresses.iter().chain(known.iter().filter(|node| !addresses.contains(node))).cloned().collect();
         // The address that has just failed comes last.
@@ -177,7 +187,7 @@ impl Dialer {
         deadline: Instant,
         left: &mut VecDeque<String>,
     ) -> Result<Dialed> {
-        let Target::Servers { tls, accepts_follower, .. } = &self.target else {
+        let Target::Servers { tls, accepts_follower, group, .. } = &self.target else {
             unreachable!("the caller has checked")
         };
         // A node that hangs must leave time for the others.
@@ -207,15 +217,18 @@ impl Dialer {
             }
         }
         let role: &[u8] = if *accepts_follower { b"ANY" } else { b"LEADER" };
-        let line = command(&mut link, &[b"CALLS", VERSION.to_string().as_bytes(), role], deadline)?;
+        let (version, group) = (VERSION.to_string(), group.map(|group| group.to_string()));
+        let words = [b"CALLS", version.as_bytes(), role].into_iter().chain(group.as_ref().map(String::as_bytes));
+        let line = command(&mut link, &Vec::from_iter(words), deadline)?;
         if let Some(leader) = line.strip_prefix("-REDIRECT ") {
             left.push_front(with_port(leader).ok_or_else(Error::malformed)?);
             return Err(Error::new(CORERING_ERROR_BUSY, format!("the leader is {leader}")));
         }
         let nodes = line.strip_prefix("+OK").ok_or_else(|| refusal(&line))?;
-        state.nodes = nodes.split(' ').filter_map(with_port).take(ADDRESSES_MAX).collect();
-        self.first_nodes.get_or_init(|| state.nodes.clone());
-        if state.nodes.len() > 1 {
+        let nodes: Vec<String> = nodes.split(' ').filter_map(with_port).take(ADDRESSES_MAX).collect();
+        self.first_nodes.get_or_init(|| nodes.clone());
+        lock(&self.nodes).clone_from(&nodes);
+        if nodes.len() > 1 {
             link.liveness = Liveness::Answers(CLUSTER_SILENCE_MAX);
         }
         self.greet(state, link, deadline)

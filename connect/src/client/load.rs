@@ -6,15 +6,18 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use super::call::Object;
-use super::{Batch, Connection};
-use crate::Result;
+use super::{Batch, Call, Connection};
+use crate::engine::slots::{SLOTS, slot_of};
 use crate::engine::{CommitTs, Expiry, Keyspace, LoadOrder, LoadPhase, LoadProgress};
 use crate::protocol::{PAGE_BYTES, Request, Write};
+use crate::{Error, Result};
 
-/// A bulk load. It fails as a whole if the server refuses an entry or the link breaks.
+/// A bulk load. It fails as a whole if the server refuses an entry or the link breaks. With several
+/// groups it is one load in each, and those commit separately.
 pub struct Load {
     monitor: LoadMonitor,
-    page: Result<Batch>,
+    /// One for each group.
+    pages: Result<Vec<Batch>>,
     /// For a sorted load, the last key of each keyspace.
     last_keys: Option<BTreeMap<Keyspace, Vec<u8>>>,
 }
@@ -22,38 +25,56 @@ pub struct Load {
 #[derive(Clone)]
 pub struct LoadMonitor(Arc<Counted>);
 
-/// The counts include the page that was not sent yet.
+/// The counts include the pages that were not sent yet.
 struct Counted {
-    object: Object,
+    /// Each group's load, and the end of its slots.
+    parts: Vec<(Object, u16)>,
     entries: AtomicU64,
     bytes: AtomicU64,
 }
 
 impl Connection {
     pub fn load(&self, order: LoadOrder) -> Result<Load> {
-        let (object, ()) = Object::create(&self.channel, &Request::Load { order })?;
-        let monitor = LoadMonitor(Arc::new(Counted { object, entries: 0.into(), bytes: 0.into() }));
-        Ok(Load { monitor, page: Ok(Batch::default()), last_keys: (order == LoadOrder::Sorted).then(BTreeMap::new) })
+        let (mut parts, mut slot) = (Vec::new(), 0);
+        while slot < SLOTS {
+            let (object, end) = Object::create(&self.channel, &Request::Load { slot, order })?;
+            slot = Some(end).filter(|end| *end > slot).ok_or_else(Error::malformed)?;
+            parts.push((object, end));
+        }
+        let pages = Ok(vec![Batch::default(); parts.len()]);
+        let monitor = LoadMonitor(Arc::new(Counted { parts, entries: 0.into(), bytes: 0.into() }));
+        Ok(Load { monitor, pages, last_keys: (order == LoadOrder::Sorted).then(BTreeMap::new) })
     }
 }
 
 impl Load {
     pub fn put(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], expiry: Expiry) -> Result<()> {
-        let page = self.page.as_mut().map_err(|error| error.clone())?;
+        let Counted { parts, entries, bytes } = &*self.monitor.0;
+        let slot = if parts.len() > 1 { slot_of(key) } else { 0 };
+        let at = parts.partition_point(|(_, end)| *end <= slot);
+        let page = &mut self.pages.as_mut().map_err(|error| error.clone())?[at];
         page.push(&Write::Put { keyspace, key, value, expiry, session: None });
-        self.monitor.0.entries.fetch_add(1, Relaxed);
-        self.monitor.0.bytes.fetch_add((key.len() + value.len()) as u64, Relaxed);
-        // A key out of order is sent at once, so that its own call fails.
+        entries.fetch_add(1, Relaxed);
+        bytes.fetch_add((key.len() + value.len()) as u64, Relaxed);
         let last = self.last_keys.as_mut().and_then(|keys| keys.insert(keyspace, key.to_vec()));
-        if page.0.len() >= PAGE_BYTES || last.is_some_and(|last| *last >= *key) { self.send() } else { Ok(()) }
+        if last.is_some_and(|last| *last >= *key) {
+            // It is sent at once, so that its own call fails. Its group may not have the last key.
+            self.send(at)?;
+            let error = Error::invalid(format!(
+                "the keys of a sorted load must ascend, but \"{}\" does not",
+                key.escape_ascii()
+            ));
+            self.pages = Err(error.clone());
+            return Err(error);
+        }
+        if page.0.len() >= PAGE_BYTES { self.send(at) } else { Ok(()) }
     }
 
-    fn send(&mut self) -> Result<()> {
-        let (page, object) = (self.page.as_ref().map_err(Clone::clone)?, &self.monitor.0.object);
-        let sent =
-            object.channel.call_waiting(&Request::LoadPut { object: object.id, writes: &page.0 }, Duration::MAX).wait();
-        self.page = sent.clone().map(|()| Batch::default());
-        sent
+    fn send(&mut self, at: usize) -> Result<()> {
+        let page = std::mem::take(&mut self.pages.as_mut().map_err(|error| error.clone())?[at]);
+        let (object, _) = &self.monitor.0.parts[at];
+        let sent = object.channel.call_waiting(&Request::LoadPut { object: object.id, writes: &page.0 }, Duration::MAX);
+        sent.wait().inspect_err(|error| self.pages = Err(error.clone()))
     }
 
     pub fn monitor(&self) -> LoadMonitor {
@@ -61,16 +82,40 @@ impl Load {
     }
 
     pub fn commit(mut self) -> Result<CommitTs> {
-        self.send()?;
-        let object = &self.monitor.0.object;
-        object.channel.call_waiting(&Request::LoadCommit { object: object.id }, Duration::MAX).wait()
+        (0..self.monitor.0.parts.len()).try_for_each(|at| self.send(at))?;
+        let calls =
+            Vec::from_iter(self.monitor.0.parts.iter().map(|(object, _)| {
+                object.channel.call_waiting(&Request::LoadCommit { object: object.id }, Duration::MAX)
+            }));
+        let results: Vec<Result<CommitTs>> = calls.into_iter().map(Call::wait).collect();
+        let may_be_partial =
+            results.len() > 1 && results.iter().any(|it| it.as_ref().err().is_none_or(Error::may_have_committed));
+        results.into_iter().try_fold(CommitTs::ZERO, |newest, result| match result {
+            Err(error) if may_be_partial => {
+                Err(Error::unknown(format_args!("the load failed in some groups: {error}")))
+            }
+            result => Ok(newest.max(result?)),
+        })
     }
 }
 
 impl LoadMonitor {
     pub fn progress(&self) -> Result<LoadProgress> {
-        let Counted { object, entries, bytes } = &*self.0;
-        let mut progress: LoadProgress = object.channel.call(&Request::LoadProgress { object: object.id }).wait()?;
+        let Counted { parts, entries, bytes } = &*self.0;
+        let ask = |(object, _): &(Object, u16)| {
+            object.channel.call::<LoadProgress>(&Request::LoadProgress { object: object.id }).wait()
+        };
+        let mut progress = ask(&parts[0])?;
+        for part in &parts[1..] {
+            let other = ask(part)?;
+            if progress.phase == LoadPhase::Committed || other.phase == LoadPhase::Failed {
+                progress.phase = other.phase;
+            }
+            progress.entries += other.entries;
+            progress.bytes += other.bytes;
+            progress.written_bytes += other.written_bytes;
+            progress.merged_bytes += other.merged_bytes;
+        }
         if progress.phase == LoadPhase::Receiving {
             (progress.entries, progress.bytes) = (entries.load(Relaxed), bytes.load(Relaxed));
         }

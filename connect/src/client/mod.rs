@@ -4,6 +4,7 @@ mod call;
 mod calls;
 mod channel;
 mod dial;
+mod groups;
 mod keyspaces;
 mod link;
 mod load;
@@ -50,7 +51,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// The hasher's random keys are inherited by forked children, so the process and time are hashed.
-fn random() -> u64 {
+pub(crate) fn random() -> u64 {
     RandomState::new().hash_one((std::process::id(), Instant::now()))
 }
 
@@ -78,7 +79,7 @@ impl Connection {
         options.password = options.password.or(password).or_else(|| variable("CORERING_CLIENT_PASSWORD"));
         options.timeout = options.timeout.min(TIMEOUT_MAX);
         let tls = uses_tls.then(|| crate::tls::config(&options)).transpose().map_err(Error::invalid)?;
-        Connection::open(Target::Servers { addresses, tls, accepts_follower: false }, options)
+        Connection::open(Target::Servers { addresses, tls, accepts_follower: false, group: None }, options)
     }
 
     /// Opens a directory together with other processes. `options.durability` is this handle's

@@ -55,6 +55,10 @@ impl Replica {
             return None;
         }
         let level = match self.channel.dialer.options.read_level {
+            // Commit numbers and replies are not tracked for each group.
+            ReadLevel::Own | ReadLevel::Since(_) if leader.common.has_groups() || self.channel.common.has_groups() => {
+                ReadLevel::Stale(Duration::ZERO)
+            }
             ReadLevel::Own if self.synced_replies.load(Relaxed) < replies => ReadLevel::Stale(Duration::ZERO),
             level => level,
         };
@@ -115,10 +119,14 @@ impl Cursor {
 }
 
 impl Connection {
+    fn channel_of<'a>(&'a self, at: Option<&'a Snapshot>) -> &'a Arc<Channel> {
+        at.map_or(&self.channel, |snapshot| &snapshot.object.channel)
+    }
+
     fn source(&self, at: Option<&Snapshot>) -> Result<Source> {
         match at {
             None => Ok(Source::Latest),
-            Some(Snapshot { object, .. }) if Arc::ptr_eq(&object.channel, &self.channel) => {
+            Some(Snapshot { object, .. }) if Arc::ptr_eq(&object.channel.common, &self.channel.common) => {
                 Ok(Source::Snapshot { object: object.id })
             }
             Some(_) => Err(Error::invalid("the snapshot belongs to another database")),
@@ -132,7 +140,7 @@ impl Connection {
     ) -> Result<T> {
         match self.replica.as_ref().filter(|_| at.is_none()).and_then(|replica| replica.read(&self.channel, &request)) {
             Some(found) => Ok(found),
-            None => self.channel.call(&request(self.source(at)?)).wait(),
+            None => self.channel_of(at).call(&request(self.source(at)?)).wait(),
         }
     }
 
@@ -164,20 +172,22 @@ impl Connection {
     }
 
     pub fn snapshot(&self) -> Result<Snapshot> {
-        Object::create(&self.channel, &Request::Snapshot).map(|(object, version)| Snapshot { object, version })
+        let (object, versions) =
+            Object::create(&self.channel, &Request::Snapshot { slot: self.channel.common.own_slot })?;
+        Ok(Snapshot { object, version: self.channel.common.name_versions(versions) })
     }
 
     pub fn cursor(&self, at: Option<&Snapshot>, options: impl Into<CursorOptions>) -> Result<Cursor> {
-        Cursor::open(&self.channel, self.source(at)?, options.into())
+        Cursor::open(self.channel_of(at), self.source(at)?, options.into())
     }
 
     /// Counts the keys of a range, up to `limit`.
     pub fn count(&self, at: Option<&Snapshot>, options: impl Into<CursorOptions>, limit: u64) -> Result<u64> {
         let request = Request::Count { source: self.source(at)?, options: options.into(), limit };
-        self.channel.call_waiting(&request, Duration::MAX).wait()
+        self.channel_of(at).call_waiting(&request, Duration::MAX).wait()
     }
 
     pub fn estimate(&self, at: Option<&Snapshot>, range: ScanRange) -> Result<Estimate> {
-        self.channel.call(&Request::Estimate { source: self.source(at)?, range }).wait()
+        self.channel_of(at).call(&Request::Estimate { source: self.source(at)?, range }).wait()
     }
 }

@@ -1,23 +1,31 @@
 //! Transactions, which live at the server.
 
-use std::sync::OnceLock;
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use super::call::Object;
-use super::{Call, Connection, Cursor};
+use super::channel::Channel;
+use super::groups::CLIENT_NUMBERS;
+use super::{Call, Connection, Cursor, random};
 use crate::Result;
 use crate::engine::services::barrier::Verdict;
 use crate::engine::services::saga::Phase;
+use crate::engine::slots::slot_of;
 use crate::engine::wire::Wire;
 use crate::engine::{
     self, CommitTs, Committed, Condition, Expiry, Fate, Guard, Keyspace, Savepoint, ScanRange, SessionKey,
     TransactionId, TransactionOptions, TxError, TxNumber, Update, Usage, Value,
 };
-use crate::protocol::{CursorOptions, Request, Source, TxOp, Write};
+use crate::protocol::{CursorOptions, LateBegin, Request, Source, TxOp, Write};
+use crate::routing::common_prefix;
 
 /// An open transaction. If the connection's link breaks before the commit, it fails with `CONFLICT`.
 pub struct Transaction {
-    object: Object,
+    channel: Arc<Channel>,
+    /// With several groups, it is created by the first call.
+    object: OnceLock<Result<Object>>,
+    options: TransactionOptions,
+    begun: Instant,
     id: TransactionId,
     number: TxNumber,
     /// How it ended. A server that has lost a committed transaction would ask for a retry.
@@ -26,8 +34,17 @@ pub struct Transaction {
 
 impl Connection {
     pub fn begin(&self, options: TransactionOptions) -> Result<Transaction> {
-        let (object, (id, number)) = Object::create(&self.channel, &Request::Begin { options })?;
-        Ok(Transaction { object, id, number, ended: OnceLock::new() })
+        let channel = Arc::clone(&self.channel);
+        let (object, (id, number)) = if channel.common.has_groups() && !options.timeout.is_zero() {
+            let until_ms = self.wall_ms().saturating_add(options.remember.as_millis().try_into().unwrap_or(u64::MAX));
+            let number = options.again.unwrap_or_else(|| TxNumber(CLIENT_NUMBERS + channel.new_id()));
+            (OnceLock::new(), (TransactionId::new(until_ms, random), number))
+        } else {
+            let (object, identity) =
+                Object::create(&channel, &Request::Begin { options: options.clone(), late: None })?;
+            (OnceLock::from(Ok(object)), identity)
+        };
+        Ok(Transaction { channel, object, options, begun: Instant::now(), id, number, ended: OnceLock::new() })
     }
 
     /// Runs `f` in a transaction and commits it, again after each conflict.
@@ -52,6 +69,9 @@ impl Connection {
     }
 
     pub fn pause(&self, number: Option<TxNumber>, attempt: u32) -> Result<Duration> {
+        if self.channel.common.has_groups() {
+            return Ok(crate::groups::backoff(attempt));
+        }
         let pause = self.channel.call(&Request::Pause { number, attempt }).wait().map(Duration::from_nanos)?;
         Ok(pause.min(Duration::from_secs(1)))
     }
@@ -75,8 +95,24 @@ impl Transaction {
         self.ended.get().map_or(Ok(()), |how| Err(engine::Error::Tx(TxError::Ended { how }).into()))
     }
 
-    fn source(&self) -> Result<Source> {
-        self.check_open().map(|()| Source::Transaction { object: self.object.id })
+    /// The first call decides which group coordinates. A retry returns to the group that knows its age.
+    fn object(&self, slot: impl FnOnce() -> Option<u16>) -> Result<&Object> {
+        let begin = || {
+            let (common, earlier) = (&self.channel.common, self.channel.common.earlier_attempt(self.number));
+            let slot = earlier.map(|(slot, _)| slot).or_else(slot).unwrap_or(common.own_slot);
+            let options = TransactionOptions { again: earlier.map(|(_, number)| number), ..self.options };
+            let late = Some(LateBegin { slot, id: self.id, age: self.begun.elapsed() });
+            let (object, (_, number)) =
+                Object::create::<(TransactionId, _)>(&self.channel, &Request::Begin { options, late })?;
+            common.record_attempt(self.number, slot, number);
+            Ok(object)
+        };
+        self.object.get_or_init(begin).as_ref().map_err(Clone::clone)
+    }
+
+    fn source(&self, key: &[u8]) -> Result<(&Arc<Channel>, Source)> {
+        let object = self.check_open().and_then(|()| self.object(|| Some(slot_of(key))))?;
+        Ok((&object.channel, Source::Transaction { object: object.id }))
     }
 
     fn call<T: for<'a> Wire<'a>>(&self, op: TxOp<'_>) -> Call<T> {
@@ -89,12 +125,14 @@ impl Transaction {
             TxOp::Usage => Ok(()),
             _ => self.check_open(),
         };
-        let (channel, request) = (&self.object.channel, Request::Tx { object: self.object.id, op });
-        channel.track(&request, is_open.and_then(|()| channel.start(&request, wait, false)))
+        let object = is_open.and_then(|()| self.object(|| op.slot()));
+        let request = Request::Tx { object: object.as_ref().map_or(0, |object| object.id), op };
+        self.channel.track(&request, object.and_then(|object| object.channel.start(&request, wait, false)))
     }
 
     pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
-        self.object.channel.call(&Request::Get { source: self.source()?, keyspace, key }).wait()
+        let (channel, source) = self.source(key)?;
+        channel.call(&Request::Get { source, keyspace, key }).wait()
     }
 
     pub fn get_for_update(&self, keyspace: Keyspace, key: &[u8]) -> Call<Option<Value>> {
@@ -102,12 +140,15 @@ impl Transaction {
     }
 
     pub fn cursor(&self, options: impl Into<CursorOptions>) -> Result<Cursor> {
-        Cursor::open(&self.object.channel, self.source()?, options.into())
+        let options = options.into();
+        let (channel, source) = self.source(common_prefix(&options.range))?;
+        Cursor::open(channel, source, options)
     }
 
     pub fn count(&self, options: impl Into<CursorOptions>, limit: u64) -> Result<u64> {
-        let request = Request::Count { source: self.source()?, options: options.into(), limit };
-        self.object.channel.call_waiting(&request, Duration::MAX).wait()
+        let options = options.into();
+        let (channel, source) = self.source(common_prefix(&options.range))?;
+        channel.call_waiting(&Request::Count { source, options, limit }, Duration::MAX).wait()
     }
 
     /// Adds any write. For an update or a service's operation, returns the index of its result.
@@ -161,6 +202,10 @@ impl Transaction {
 
     /// Locks the keys on which the earlier attempt had a conflict.
     pub fn turn(&self) -> Call<()> {
+        if self.object.get().is_none() && self.options.again.is_none() {
+            // There is nothing to wait for, and the first key must still choose the group.
+            return self.channel.call(&Request::Ping);
+        }
         self.call(TxOp::WaitTurn)
     }
 
@@ -179,8 +224,10 @@ impl Transaction {
 
     /// Rolls back without waiting for the server, as dropping does.
     pub fn abandon(&self) {
-        if self.ended.set("it was rolled back").is_ok() {
-            self.object.free();
+        if self.ended.set("it was rolled back").is_ok()
+            && let Some(Ok(object)) = self.object.get()
+        {
+            object.free();
         }
     }
 }

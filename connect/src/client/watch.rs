@@ -1,17 +1,20 @@
-//! Watches, as a chain of long polls.
+//! Watches, as a chain of long polls to each of their groups.
 //!
 //! Guards: each poll names the position that the last one reached, so no change is lost or repeated
 //! when a link breaks. A poll starts only when the last page was consumed, so a slow reader lags at
 //! the server as it does locally.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::call::Object;
+use super::channel::Channel;
+use super::groups::foreign_position;
 use super::{Call, Connection, lock, set_deadline};
-use crate::engine::{CommitTs, Keyspace, WatchOptions, WatchSelection, WatchUpdate};
-use crate::protocol::{Request, WatchPage, WatchSpec};
+use crate::engine::slots::{SLOTS, SlotRange, slot_of};
+use crate::engine::{CommitTs, Keyspace, WatchKeys, WatchOptions, WatchSelection, WatchUpdate};
+use crate::protocol::{GroupVersion, Request, WatchPage, WatchSpec};
+use crate::routing::slot_of_prefix;
 use crate::{Error, Result};
 
 /// An idle watch learns its progress this often, which keeps its position within the server's log.
@@ -22,7 +25,9 @@ const POLL_WAIT: Duration = Duration::from_secs(1);
 pub struct Watch(Arc<Feed>);
 
 struct Feed {
-    object: Object,
+    channel: Arc<Channel>,
+    /// Names the watch in each of its groups.
+    object: u64,
     spec: WatchSpec,
     state: Mutex<FeedState>,
     arrived: Condvar,
@@ -30,64 +35,159 @@ struct Feed {
 
 #[derive(Default)]
 struct FeedState {
-    updates: VecDeque<WatchUpdate>,
-    progress: CommitTs,
+    /// Each with the first slot of its part.
+    updates: VecDeque<(u16, WatchUpdate)>,
+    /// The slot of all watched keys, if they have the same.
+    only_slot: Option<u16>,
+    parts: BTreeMap<u16, FeedPart>,
     end: Option<Error>,
     notify: Option<Arc<dyn Fn() + Send + Sync>>,
+}
+
+/// The watch in one group. After a split it reads that group's log past the split, and only then
+/// starts at the children.
+struct FeedPart {
+    progress: GroupVersion,
+    /// The group's present slots, once it has sent all changes of its former ones.
+    kept: Option<SlotRange>,
+    queued: usize,
+    is_polling: bool,
 }
 
 impl FeedState {
     fn is_ready(&self) -> bool {
         !self.updates.is_empty() || self.end.is_some()
     }
+
+    /// Returns the part's first slot, unless it has no watched key.
+    fn add_part(&mut self, progress: GroupVersion) -> Option<u16> {
+        let slots = progress.slots.unwrap_or(SlotRange::ALL);
+        self.only_slot.is_none_or(|slot| slots.contains(slot)).then(|| {
+            self.parts.insert(slots.start(), FeedPart { progress, kept: None, queued: 0, is_polling: false });
+            slots.start()
+        })
+    }
+
+    fn add(&mut self, slot: u16, page: Result<WatchPage>) {
+        let is_empty = |update: &WatchUpdate| update.event.changes.is_empty() && update.deleted_ranges.is_empty();
+        match (page, self.parts.get_mut(&slot)) {
+            _ if self.end.is_some() => {}
+            (Ok(page), Some(part)) if !page.updates.iter().any(is_empty) => {
+                let is_at_split = part.progress.version.is_none() && page.progress == CommitTs::ZERO;
+                part.progress.version = (!is_at_split).then_some(page.progress);
+                part.kept = page.slots.filter(|_| page.is_past_splits && page.slots != part.progress.slots);
+                (part.queued, part.is_polling, self.end) = (page.updates.len(), false, page.end);
+                self.updates.extend(page.updates.into_iter().map(|update| (slot, update)));
+            }
+            (page, _) => self.end = Some(page.err().unwrap_or_else(Error::malformed)),
+        }
+    }
+
+    fn follow_splits(&mut self) {
+        while let Some((&slot, &FeedPart { progress, kept, .. })) =
+            self.parts.iter().find(|(_, part)| part.queued == 0 && part.kept.is_some())
+        {
+            self.parts.remove(&slot);
+            let Some((mut slots, kept)) = progress.slots.zip(kept) else {
+                self.add_part(GroupVersion { slots: Some(SlotRange::ALL), version: None });
+                continue;
+            };
+            while let Some([lower, upper]) = slots.halves().filter(|_| slots.end() > kept.end()) {
+                self.add_part(GroupVersion { slots: Some(upper), version: None });
+                slots = lower;
+            }
+            self.add_part(GroupVersion { slots: Some(slots), ..progress });
+        }
+    }
 }
 
 impl Connection {
     pub fn watch_selection(&self, keyspace: Keyspace, keys: WatchSelection, options: WatchOptions) -> Result<Watch> {
-        let object = Object { channel: Arc::clone(&self.channel), id: self.channel.new_id() };
-        let spec = WatchSpec { keyspace, keys, options };
-        let feed = Arc::new(Feed { object, spec, state: Mutex::default(), arrived: Condvar::new() });
-        feed.accept(Ok(feed.poll(options.from, Duration::ZERO).wait()?));
+        let only_slot = match keys.keys() {
+            WatchKeys::One(key) => Some(slot_of(key)),
+            WatchKeys::Prefix(prefix) => slot_of_prefix(prefix),
+        };
+        let (channel, object) = (Arc::clone(&self.channel), self.channel.new_id());
+        let (spec, state) = (WatchSpec { keyspace, keys, options }, FeedState { only_slot, ..FeedState::default() });
+        let feed = Arc::new(Feed { channel, object, spec, state: state.into(), arrived: Condvar::new() });
+        let (mut state, named) = (lock(&feed.state), self.channel.common.versions_named(options.from)?);
+        let (mut slot, end) = only_slot.map_or((0, SLOTS), |slot| (slot, slot + 1));
+        while slot < end {
+            let has_slot = |at: &GroupVersion| at.slots.is_none_or(|slots| slots.contains(slot));
+            let (at, page) = if let Some(named) = &named {
+                let at = named.iter().copied().find(has_slot).ok_or_else(foreign_position)?;
+                (at, feed.poll_from(at, Duration::ZERO).wait()?)
+            } else {
+                let page = feed.poll(Some(slot), options.from, false, Duration::ZERO).wait()?;
+                (GroupVersion { slots: page.slots, version: Some(page.progress) }, page)
+            };
+            let first = state.add_part(at).filter(|_| has_slot(&at)).ok_or_else(Error::malformed)?;
+            slot = at.slots.map_or(SLOTS, SlotRange::end);
+            if slot < end && named.is_none() && options.from.is_some() {
+                return Err(foreign_position());
+            }
+            state.add(first, Ok(page));
+        }
+        feed.poll_again(state);
         Ok(Watch(feed))
     }
 }
 
 impl Feed {
-    fn poll(&self, from: Option<CommitTs>, wait: Duration) -> Call<WatchPage> {
+    fn poll(
+        &self,
+        slot: Option<u16>,
+        from: Option<CommitTs>,
+        starts_at_split: bool,
+        wait: Duration,
+    ) -> Call<WatchPage> {
         let spec = WatchSpec {
             keys: self.spec.keys.clone(),
             options: WatchOptions { from, ..self.spec.options },
             ..self.spec
         };
-        self.object.channel.call_waiting(&Request::Watch { object: self.object.id, spec }, wait)
+        self.channel.call_waiting(&Request::Watch { object: self.object, slot, starts_at_split, spec }, wait)
     }
 
-    fn poll_again(self: &Arc<Self>, state: MutexGuard<'_, FeedState>) {
-        let (from, feed) = (state.progress, Arc::clone(self));
+    /// A group never gives away its first slot, so the poll stays with it.
+    fn poll_from(&self, GroupVersion { slots, version }: GroupVersion, wait: Duration) -> Call<WatchPage> {
+        self.poll(slots.map(SlotRange::start), version, version.is_none(), wait)
+    }
+
+    /// Polls the groups whose last page was consumed.
+    fn poll_again(self: &Arc<Self>, mut state: MutexGuard<'_, FeedState>) {
+        state.follow_splits();
+        let (is_open, mut due) = (state.end.is_none(), Vec::new());
+        for (slot, part) in state.parts.iter_mut().filter(|(_, part)| is_open && part.queued == 0 && !part.is_polling) {
+            part.is_polling = true;
+            due.push((*slot, part.progress));
+        }
         drop(state);
-        // The poll does not belong to the thread that happens to start it.
-        let deadline = set_deadline(None);
-        let call = self.poll(Some(from), POLL_WAIT);
-        set_deadline(deadline);
-        call.on_ready(move |page| feed.accept(page));
+        for (slot, from) in due {
+            // The poll does not belong to the thread that happens to start it.
+            let deadline = set_deadline(None);
+            let (call, feed) = (self.poll_from(from, POLL_WAIT), Arc::clone(self));
+            set_deadline(deadline);
+            call.on_ready(move |page| feed.accept(slot, page));
+        }
     }
 
-    fn accept(self: &Arc<Self>, page: Result<WatchPage>) {
+    fn accept(self: &Arc<Self>, slot: u16, page: Result<WatchPage>) {
         let mut state = lock(&self.state);
-        let is_empty = |update: &WatchUpdate| update.event.changes.is_empty() && update.deleted_ranges.is_empty();
-        match page {
-            _ if state.end.is_some() => return,
-            Ok(page) if page.updates.iter().any(is_empty) => state.end = Some(Error::malformed()),
-            Ok(page) => (state.updates, state.progress, state.end) = (page.updates.into(), page.progress, page.end),
-            Err(error) => state.end = Some(error),
+        let before = (state.updates.len(), state.end.is_some());
+        state.add(slot, page);
+        let (has_news, notify) = (before != (state.updates.len(), state.end.is_some()), state.notify.clone());
+        self.poll_again(state);
+        if has_news {
+            self.arrived.notify_all();
+            notify.inspect(|notify| notify());
         }
-        if !state.is_ready() {
-            return self.poll_again(state);
-        }
-        let notify = state.notify.clone();
-        drop(state);
-        self.arrived.notify_all();
-        notify.inspect(|notify| notify());
+    }
+}
+
+impl Drop for Feed {
+    fn drop(&mut self) {
+        self.channel.each(&mut |channel| channel.notify(&Request::Free { object: self.object }));
     }
 }
 
@@ -102,17 +202,21 @@ impl Watch {
                 .arrived
                 .wait_timeout_while(lock(&self.0.state), at_most.unwrap_or(Duration::MAX), |state| !state.is_ready());
         let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
-        let Some(update) = state.updates.pop_front() else { return state.end.clone().map_or(Ok(None), Err) };
-        if !state.is_ready() {
-            self.0.poll_again(state);
-        }
+        let Some((slot, update)) = state.updates.pop_front() else { return state.end.clone().map_or(Ok(None), Err) };
+        state.parts.entry(slot).and_modify(|part| part.queued -= 1);
+        self.0.poll_again(state);
         Ok(Some(update))
     }
 
     /// All changes up to this commit were returned. It trails the server by up to a second.
     pub fn progress(&self) -> CommitTs {
         let state = lock(&self.0.state);
-        state.updates.front().map_or(state.progress, |next| CommitTs(next.event.at.0.saturating_sub(1)))
+        let versions = state.parts.iter().map(|(slot, part)| {
+            let next = state.updates.iter().find(|(of, _)| of == slot);
+            let version = next.map(|(_, next)| CommitTs(next.event.at.0.saturating_sub(1)));
+            GroupVersion { version: version.or(part.progress.version), ..part.progress }
+        });
+        self.0.channel.common.name_versions(versions.collect())
     }
 
     /// Calls `notify` whenever changes arrive or the watch ends, and now if it is ready.
@@ -126,7 +230,7 @@ impl Watch {
     }
 
     pub fn stop(&self) {
-        self.0.accept(Err(Error::closed()));
+        self.0.accept(0, Err(Error::closed()));
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::channel::Channel;
 use super::{Call, Connection};
 use crate::engine::wire::Wire;
 use crate::engine::{
@@ -51,7 +52,7 @@ impl Connection {
 
     /// Sends the pipelined operations.
     pub fn kick(&self) {
-        self.channel.flush();
+        self.channel.each(&mut Channel::flush);
     }
 
     fn on_key(&self, keyspace: Keyspace, key: &[u8], action: Action, options: WriteOptions) -> Call<Applied> {
@@ -102,7 +103,14 @@ impl Connection {
     }
 
     pub fn sync(&self) -> Call<()> {
-        self.channel.call(&Request::Sync)
+        // The root group syncs all groups, but must not overtake the writes that are on their way to them.
+        let mut earlier = Vec::new();
+        for child in self.channel.children() {
+            child.each(&mut |channel| earlier.extend(channel.has_writes().then(|| channel.call(&Request::Sync))));
+        }
+        let started = earlier.into_iter().try_for_each(Call::<()>::wait);
+        self.channel
+            .track(&Request::Sync, started.and_then(|()| self.channel.start(&Request::Sync, Duration::ZERO, false)))
     }
 
     /// Runs an operation of a queue, saga or cache. One that finds nothing waits up to `wait`.

@@ -2,13 +2,13 @@
 //! programs may use, and space in a cache.
 
 use std::collections::hash_map::Entry;
-use std::ops::Bound;
 
 use super::HostKind;
 use super::session::Session;
 use crate::engine::{Client, Condition, Guard, Keyspace, ScanRange, SessionKey, Update, WatchKeys};
 use crate::op::{Action, Op};
 use crate::protocol::*;
+use crate::routing::common_prefix;
 use crate::service::{CacheOp, QueueOp, SagaOp, ServiceOp};
 use crate::{Error, Result};
 
@@ -31,15 +31,6 @@ pub struct Need<'a> {
     pub key: &'a [u8],
     /// The call concerns all keys that begin with `key`.
     pub is_prefix: bool,
-}
-
-/// Returns a prefix of all keys of the range.
-fn common_prefix(range: &ScanRange) -> &[u8] {
-    let (Bound::Included(lower) | Bound::Excluded(lower)) = &range.lower else { return &[] };
-    let (Bound::Included(upper) | Bound::Excluded(upper)) = &range.upper else { return &[] };
-    let common = lower.iter().zip(upper).take_while(|(a, b)| a == b).count();
-    let longer = lower.get(..=common).filter(|prefix| ScanRange::prefix(range.keyspace, prefix).upper == range.upper);
-    longer.unwrap_or(&lower[..common])
 }
 
 fn conditional(condition: &Condition) -> Access {
@@ -248,7 +239,7 @@ impl Session {
             Request::Batch { guards, options, .. } => self.admit_options(guards, options.session),
             Request::Service { op, .. } => self.admit_service(op),
             Request::Sync => self.may("waitaof"),
-            Request::Snapshot | Request::Begin { .. } => self.may("tx.begin"),
+            Request::Snapshot { .. } | Request::Begin { .. } => self.may("tx.begin"),
             Request::Fate { .. } => self.may("tx.fate"),
             Request::Prepared => self.may("tx.prepared"),
             Request::CommitPrepared { .. } => self.may_use_prefix("tx.commitprepared", Writes, &[]),
@@ -321,6 +312,8 @@ impl Session {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Bound;
+
     use super::*;
 
     #[test]

@@ -8,13 +8,21 @@ use super::session::{Encoded, Session, encoded};
 use crate::Error;
 use crate::engine::Watch;
 use crate::engine::wire::Wire;
-use crate::protocol::{DirectoryOp, Header, KeyspaceOp, Request};
+use crate::protocol::{DirectoryOp, GroupVersion, Header, KeyspaceOp, Request};
 use crate::stats::corering_stats;
 
 impl Session {
     pub async fn execute(&self, header: Header, request: &[u8]) -> Encoded {
+        if self.slots.get().is_some() {
+            return Box::pin(self.execute_in_group(header, request)).await;
+        }
         let request = Request::from_wire(request).ok_or_else(Error::malformed)?;
         self.admit(&request)?;
+        self.execute_here(header, request).await
+    }
+
+    /// Runs an admitted call on this engine alone.
+    pub async fn execute_here(&self, header: Header, request: Request<'_>) -> Encoded {
         match request {
             Request::Get { source, keyspace, key } => encoded(self.view(source, keyspace).await?.get(keyspace, key)?),
             Request::Op { op, guards, options } => encoded(self.run_op(header, op, guards, options).await?),
@@ -33,6 +41,7 @@ impl Session {
             Request::Free { object } => {
                 // Calls that wait on the object keep it alive, so they are woken.
                 let _ = self.transaction(object).map(|tx| tx.borrow_mut().rollback());
+                self.free_span(object).await;
                 encoded(self.remove(object))
             }
 
@@ -43,9 +52,9 @@ impl Session {
                 encoded(self.view(source, keyspace).await?.kind_of(keyspace, key)?)
             }
             Request::OwnerOf { keyspace, key } => encoded(client.ephemeral_owner(keyspace, key).await?),
-            Request::Snapshot => {
+            Request::Snapshot { .. } => {
                 let snapshot = self.cancellable(header, client.snapshot_async()).await??;
-                encoded(self.insert(header.id, snapshot)?.version())
+                encoded(vec![GroupVersion { slots: None, version: Some(self.insert(header.id, snapshot)?.version()) }])
             }
             Request::Cursor { source, options } => {
                 let cursor = self.cancellable(header, self.cursor(source, options)).await??;
@@ -54,9 +63,13 @@ impl Session {
             Request::Page { object, page } => self.page(object, page).await,
             Request::Count { source, options, limit } => encoded(self.count(header, source, options, limit).await?),
             Request::Estimate { source, range } => self.estimate(source, range).await,
-            Request::Watch { object, spec } => {
+            Request::Watch { object, starts_at_split, spec, .. } => {
                 let watch = match self.object::<Watch>(object) {
                     Ok(watch) => watch,
+                    Err(_) if starts_at_split => self.insert(
+                        object,
+                        client.watch_since_split(spec.keyspace, spec.keys, spec.options.limit_bytes)?,
+                    )?,
                     Err(_) => self.insert(object, client.watch_selection(spec.keyspace, spec.keys, spec.options)?)?,
                 };
                 self.poll_watch(header, &watch).await
@@ -68,7 +81,7 @@ impl Session {
             Request::Service { op, level } => self.run_service(header, op, level).await,
             Request::Sync => encoded(client.sync().await?),
 
-            Request::Begin { options } => self.begin(header, options),
+            Request::Begin { options, .. } => self.begin(header, options),
             Request::Tx { object, op } => self.run_in_transaction(header, object, op).await,
             Request::Fate { id } => encoded(client.fate(id).await?),
             Request::Prepared => encoded(client.prepared().await?),
@@ -80,7 +93,7 @@ impl Session {
             Request::Locks { from, at_most, shown_max } => self.list_locks(from, at_most, shown_max).await,
             Request::Session { op } => self.run_session(header, op).await,
 
-            Request::Load { order } => self.begin_load(header, order),
+            Request::Load { order, .. } => self.begin_load(header, order),
             Request::LoadPut { object, writes } => self.add_to_load(object, writes).await,
             Request::LoadProgress { object } => self.load_progress(object),
             Request::LoadCommit { object } => self.commit_load(object).await,

@@ -5,16 +5,37 @@ use std::time::Duration;
 
 use super::session::{Encoded, Session, encoded};
 use crate::Result;
+use crate::engine::slots::SLOTS;
 use crate::engine::{
-    self, Acquire, AskId, LockCursor, LockError, LockFilter, LockHandle, LockInfo, LockLost, SessionKey, Wait,
+    self, Acquire, AskId, Client, LockCursor, LockError, LockFilter, LockHandle, LockInfo, LockLost, SessionKey, Wait,
 };
 use crate::protocol::{FOREVER, Header, LockOp, SessionOp};
+use crate::routing::{join_lock_cursor, split_lock_cursor};
 
 /// A session has one slot for a listener, which blocking waits leave to asynchronous ones.
 const LOSS_POLL: Duration = Duration::from_millis(20);
 const WAIT_MS_MAX: u64 = 1 << 50;
 
+/// Counts the ends of leases from now, since the client has another monotonic clock.
+fn with_time_left(client: &Client, mut info: LockInfo) -> LockInfo {
+    let now_ms = client.clock().monotonic_ms();
+    for hold in info.holds.iter_mut().filter(|hold| hold.until_ms != u64::MAX) {
+        hold.until_ms = hold.until_ms.saturating_sub(now_ms);
+    }
+    info
+}
+
 impl Session {
+    /// After a group's last page, the cursor names the next group.
+    pub async fn list_locks(&self, from: LockCursor, at_most: usize, shown_max: usize) -> Encoded {
+        let (slot, from) = split_lock_cursor(from);
+        let (found, next) =
+            self.client.locks(from, LockFilter { matches: Arc::new(|_| true), at_most, shown_max }).await?;
+        let next_group = (self.slots_end() < SLOTS).then(|| join_lock_cursor(self.slots_end(), LockCursor::default()));
+        let next = next.map(|next| join_lock_cursor(slot, next)).or(next_group);
+        encoded((found.into_iter().map(|info| with_time_left(&self.client, info)).collect::<Vec<_>>(), next))
+    }
+
     pub async fn run_lock(&self, header: Header, name: &[u8], op: LockOp) -> Encoded {
         let (client, receipt) = (&self.client, Some(header.receipt()));
         let lock = |session, token| LockHandle { name, session, token };
@@ -28,7 +49,7 @@ impl Session {
             }
             LockOp::Renew { session, token } => encoded(client.renew(lock(session, token)).await?),
             LockOp::Info { shown_max } => {
-                encoded(client.lock_info_of(name, shown_max).await?.map(|info| self.with_time_left(info)))
+                encoded(client.lock_info_of(name, shown_max).await?.map(|info| with_time_left(client, info)))
             }
         }
     }
@@ -52,21 +73,6 @@ impl Session {
             Err(engine::Error::Lock(_)) if self.is_closing.get() => Err(cancelled),
             grant => encoded(grant?),
         }
-    }
-
-    /// Counts the ends of leases from now, since the client has another monotonic clock.
-    fn with_time_left(&self, mut info: LockInfo) -> LockInfo {
-        let now_ms = self.client.clock().monotonic_ms();
-        for hold in info.holds.iter_mut().filter(|hold| hold.until_ms != u64::MAX) {
-            hold.until_ms = hold.until_ms.saturating_sub(now_ms);
-        }
-        info
-    }
-
-    pub async fn list_locks(&self, from: LockCursor, at_most: usize, shown_max: usize) -> Encoded {
-        let (found, next) =
-            self.client.locks(from, LockFilter { matches: Arc::new(|_| true), at_most, shown_max }).await?;
-        encoded((found.into_iter().map(|info| self.with_time_left(info)).collect::<Vec<_>>(), next))
     }
 
     pub async fn run_session(&self, header: Header, op: SessionOp) -> Encoded {

@@ -8,10 +8,12 @@
 
 mod access;
 mod execute;
+mod in_group;
 mod locks;
+mod over_groups;
 mod reads;
-mod session;
-mod transactions;
+pub(crate) mod session;
+pub(crate) mod transactions;
 mod writes;
 
 use std::collections::HashMap;
@@ -86,6 +88,16 @@ pub trait Host {
         Box::pin(future::ready(None))
     }
 
+    /// The engine's group, if it leads one of several.
+    fn group(&self) -> Option<crate::groups::Group> {
+        None
+    }
+
+    /// The first slots of a cluster's groups.
+    fn known_groups(&self) -> Vec<u16> {
+        Vec::new()
+    }
+
     fn on_call(&self) {}
 
     /// The engine was poisoned.
@@ -142,7 +154,10 @@ pub async fn serve(
         session.unconfirmed_keyspaces.borrow_mut().extend(hello.keyspaces);
         let is_follower = session.host.kind() == HostKind::Follower;
         let replica = if is_follower { session.host.replica(ReadLevel::Any).await } else { None };
+        session.slots.set(replica.as_ref().unwrap_or(&session.client).slots());
         let welcome = Welcome {
+            slots: session.slots.get(),
+            groups: session.host.known_groups(),
             shards: replica.map_or(session.client.shard_count(), |replica| replica.shard_count()),
             durability: session.level(None)?,
             request_bytes_max: session.host.request_bytes_max().min(FRAME_BYTES_MAX),

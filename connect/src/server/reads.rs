@@ -14,6 +14,7 @@ use crate::engine::{
     self, Client, Cursor, Entry, Keyspace, Kind, Look, ScanRange, Snapshot, Transaction, TransactionCursor, Value,
     Watch, WatchUpdate,
 };
+use crate::groups::is_string;
 use crate::protocol::{CursorOptions, Header, PAGE_BYTES, PageRequest, Position, Source, WatchPage};
 use crate::{Error, Result};
 
@@ -106,6 +107,10 @@ impl Session {
             Source::Replica { level } if self.host.kind() == HostKind::Follower => {
                 let replica = self.host.replica(level).await;
                 let replica = replica.ok_or_else(|| Error::disconnected("the replica is not fresh enough"))?;
+                if replica.slots() != self.slots.get() {
+                    // The client learns of the split from its next connection.
+                    return Err(Error::closed());
+                }
                 self.confirm_keyspace(&replica, keyspace)?;
                 View::Replica(replica)
             }
@@ -149,8 +154,7 @@ impl Session {
     ) -> Result<bool> {
         let mut rows = 0;
         while let Some(entry) = cursor.step(&from, is_backward)? {
-            let is_string = entry.value.kind.0 < Kind::FIRST_COLLECTION.0 || entry.value.kind == Kind::PIECES;
-            if (is_string || !cursor.strings_only) && !take(entry) {
+            if (is_string(&entry) || !cursor.strings_only) && !take(entry) {
                 return Ok(false);
             }
             (from, rows) = (Position::Current, rows + 1);
@@ -211,6 +215,8 @@ impl Session {
             Err(engine::Error::Compacted { oldest }) => *oldest,
             _ => watch.progress(),
         };
-        encoded(WatchPage { updates, progress, end: next.err().map(Error::from) })
+        let slots = self.slots.get();
+        let is_past_splits = slots.is_some() && progress >= self.client.opened_at();
+        encoded(WatchPage { updates, progress, end: next.err().map(Error::from), slots, is_past_splits })
     }
 }

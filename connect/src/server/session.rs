@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -14,8 +14,10 @@ use super::{Host, HostKind};
 use crate::engine::event::Event;
 use crate::engine::receipts::{BatchId, Outcome, RequestId};
 use crate::engine::runtime::{Executor, TaskClass};
+use crate::engine::slots::SlotRange;
 use crate::engine::wire::Wire;
 use crate::engine::{self, Client, Durability, Engine, Keyspace};
+use crate::groups::Group;
 use crate::protocol::{FRAME_BYTES_MAX, Header, NO_REPLY, ReplyFrame};
 use crate::status::corering_status::*;
 use crate::{Error, Result};
@@ -47,6 +49,12 @@ pub struct Session {
     pub engine: Engine,
     pub client: Client,
     pub executor: Rc<dyn Executor>,
+    pub group: Option<Group>,
+    /// As the client was told.
+    pub slots: Cell<Option<SlotRange>>,
+    /// The key and id of each operation that waits to start. Later ones of its key wait behind it.
+    pub delayed: RefCell<BTreeSet<(Vec<u8>, u64)>>,
+    pub has_ended: Cell<bool>,
     pub durability: Cell<Option<Durability>>,
     /// The names that the client expects behind these numbers.
     pub unconfirmed_keyspaces: RefCell<HashMap<Keyspace, Vec<u8>>>,
@@ -70,6 +78,10 @@ impl Session {
     pub fn new(host: Rc<dyn Host>, engine: Engine, executor: Rc<dyn Executor>) -> Session {
         Session {
             client: engine.client(),
+            group: host.group(),
+            slots: Cell::default(),
+            delayed: RefCell::default(),
+            has_ended: Cell::default(),
             host,
             engine,
             executor,
@@ -94,6 +106,9 @@ impl Session {
     }
 
     pub async fn confirm_leadership(&self) -> Option<()> {
+        if let Some(group) = &self.group {
+            return group.leader.admit(&*self.executor).await.ok();
+        }
         if self.client.lets_in() { Some(()) } else { self.client.let_in().await.ok() }
     }
 
@@ -197,6 +212,7 @@ impl Session {
 
     /// Ends all waits, and returns once no call can take effect any more.
     pub async fn drain(&self) {
+        self.has_ended.set(true);
         self.cancel_all();
         drop(self.objects.take());
         self.until(|| self.in_flight.get().0 == 0).await;
@@ -205,6 +221,10 @@ impl Session {
     /// Whether every call that does not wait for others has been answered.
     pub fn is_settled(&self) -> bool {
         self.in_flight.get().0 <= self.waits.borrow().len() && self.output.borrow().is_empty()
+    }
+
+    pub fn slots_end(&self) -> u16 {
+        self.slots.get().map_or(engine::slots::SLOTS, SlotRange::end)
     }
 
     pub fn has_waits(&self) -> bool {

@@ -11,7 +11,7 @@ use crate::status::corering_status::*;
 use crate::{Error, Result};
 
 /// Returns the index of the write's result, if it has one.
-fn write(tx: &mut Transaction, write: Write<'_>) -> Result<usize> {
+pub fn write(tx: &mut Transaction, write: Write<'_>) -> Result<usize> {
     match write {
         Write::Put { keyspace, key, value, expiry, session: None } => {
             tx.put_full(keyspace, key, value, Kind::BYTES, expiry)?
@@ -27,6 +27,10 @@ fn write(tx: &mut Transaction, write: Write<'_>) -> Result<usize> {
     Ok(0)
 }
 
+pub fn lost() -> Error {
+    Error::new(CORERING_ERROR_CONFLICT, "the transaction ended with its connection; run it again")
+}
+
 impl Session {
     pub fn begin(&self, header: Header, options: TransactionOptions) -> Encoded {
         let options = TransactionOptions { durability: self.level(options.durability), ..options };
@@ -39,8 +43,7 @@ impl Session {
     }
 
     pub fn transaction(&self, object: u64) -> Result<Rc<RefCell<Transaction>>> {
-        self.object(object)
-            .map_err(|_| Error::new(CORERING_ERROR_CONFLICT, "the transaction ended with its connection; run it again"))
+        self.object(object).map_err(|_| lost())
     }
 
     async fn await_keys<T>(&self, header: Header, tx: &RefCell<Transaction>, granted: Pending<T>) -> Result<()> {

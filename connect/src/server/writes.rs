@@ -117,7 +117,7 @@ impl Session {
     pub fn begin_load(&self, header: Header, order: LoadOrder) -> Encoded {
         let load = self.client.load(order)?;
         self.insert(header.id, OpenLoad { monitor: load.monitor(), load: RefCell::new(Some(load)) })?;
-        encoded(())
+        encoded(self.slots_end())
     }
 
     pub async fn add_to_load(&self, object: u64, writes: &[u8]) -> Encoded {
@@ -129,6 +129,7 @@ impl Session {
             let Write::Put { keyspace, key, value, expiry, session: None } = write else {
                 return Err(Error::malformed());
             };
+            self.client.owns(key).then_some(()).ok_or_else(Error::malformed)?;
             load.put_async(keyspace, key, value, expiry).await?;
         }
         open.load.replace(Some(load));

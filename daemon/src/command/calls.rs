@@ -7,12 +7,13 @@
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use corering_acl::{
     AclDenial, DenialContext, DenialReason, KeyPermission, KeyRequirement, Login, LoginRefresh, PermissionError,
     StandingRequest, User,
 };
+use corering_connect::groups::Group;
 use corering_connect::protocol::VERSION;
 use corering_connect::server::{self, Access, Host, HostKind, Need};
 use corering_connect::status::corering_status::CORERING_ERROR_DENIED;
@@ -20,19 +21,24 @@ use corering_engine::replication::ReadLevel;
 use corering_engine::runtime::{LocalFuture, TaskClass};
 use corering_engine::{Client, Durability};
 use corering_exec::errors::{CommandError, CommandResult};
-use corering_resp::Request;
+use corering_groups::GroupId;
+use corering_resp::{Request, parse_i64};
 
+use super::spanning::library::group_of;
 use super::spec::{Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::handle::Connection;
 use crate::connection::session::Session;
+use crate::connection::shared::Shared;
 use crate::connection::thread::ServerThread;
 
-pub const COMMANDS: &[Command] = &[Command::new("calls", 3, CommandGroup::Connection, "0.2.0", Handler::Async(calls))
+pub const COMMANDS: &[Command] = &[Command::new("calls", -3, CommandGroup::Connection, "0.2.0", Handler::Async(calls))
     .flags(Flags::NOSCRIPT.or(Flags::NO_MULTI).or(Flags::SKIP_SLOWLOG))
     .categories(Categories::CONNECTION)
-    .usage("<version> (LEADER | ANY)")
+    .usage("<version> (LEADER | ANY) [<group>]")
     .summary("Switches the connection to the binary protocol of Corering's C, C++, Python and Rust libraries.")
-    .details("See [connect](connect.md). With `LEADER`, a follower replies `REDIRECT` and the leader's address.")];
+    .details("See [connect](connect.md). With `LEADER`, a follower replies `REDIRECT` and the leader's address. `group` is the first slot of a [data group](groups.md).")];
+
+const NO_LEADER: CommandError = CommandError::fixed("CLUSTERDOWN the cluster has no leader");
 
 fn calls<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
@@ -43,10 +49,16 @@ fn calls<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
         if !is("leader") && !is("any") || session.remote.is_some() {
             return Err(CommandError::SYNTAX);
         }
-        if session.cluster().is_some_and(|cluster| cluster.groups().is_grown()) {
-            return Err(super::reach::UNSUPPORTED);
+        let group = match request.len() {
+            3 => GroupId::ROOT,
+            4 => GroupId(parse_i64(request.arg(3)).and_then(|slot| slot.try_into().ok()).ok_or(CommandError::SYNTAX)?),
+            _ => return Err(CommandError::SYNTAX),
+        };
+        let (greeting, shared) = greeting(session, group, is("leader"))?;
+        let leading = group_of(&shared);
+        if leading.is_none() && shared.engine.client().slots().is_some() {
+            return Err(NO_LEADER);
         }
-        let greeting = greeting(session, is("leader"))?;
         session.reply().simple(&greeting);
         session.send().await;
         let (thread, connection) = (Rc::clone(session.thread()), session.share_connection());
@@ -55,13 +67,16 @@ fn calls<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
             login: RefCell::new(session.login().clone()),
             is_revoked: Cell::new(false),
             opened_ns: session.cluster().map_or(0, |cluster| cluster.reads().now_ns()),
+            shared: Arc::clone(&shared),
+            group,
+            leading,
             thread: Rc::clone(&thread),
             connection: Rc::clone(&connection),
         });
         // In a task of its own, so that its time does not count as that of one command.
         let (finished, has_finished) = futures_channel::oneshot::channel::<()>();
         let serve = async move {
-            let ServerThread { shared, executor, .. } = &*thread;
+            let executor = &thread.executor;
             let close = || connection.stream.shutdown();
             server::serve(host, shared.engine.clone(), Rc::clone(executor), &shared.library_clients, &close).await;
             drop(finished);
@@ -73,23 +88,42 @@ fn calls<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
     })
 }
 
-/// `OK`, and the client addresses of all nodes.
-fn greeting(session: &Session, needs_leader: bool) -> Result<String, CommandError> {
-    let Some(report) = session.cluster().map(|cluster| cluster.report()) else { return Ok("OK".into()) };
+/// `OK`, and the client addresses of all nodes. Also returns the engine that serves the connection.
+fn greeting(session: &Session, group: GroupId, needs_leader: bool) -> Result<(String, Arc<Shared>), CommandError> {
+    let root = &session.thread().shared;
+    let Some(cluster) = session.cluster() else {
+        let gone = CommandError::fixed("ERR this server is not a cluster with several groups; connect again");
+        return group.is_root().then(|| ("OK".into(), Arc::clone(root))).ok_or(gone);
+    };
     if !session.outlives_engine {
         // Older releases must not be sent receipts.
         return Err(CommandError::fixed("TRYAGAIN not every node is known to run this release yet"));
     }
-    if needs_leader && session.shared().is_follower() {
-        return Err(match report.leader().filter(|leader| leader.id != report.own_id) {
-            Some(leader) => CommandError::text(format!("REDIRECT {}", leader.address)),
-            None => CommandError::fixed("CLUSTERDOWN the cluster has no leader"),
-        });
-    }
-    Ok(report.nodes.iter().fold("OK".into(), |line, node| format!("{line} {}", node.address)))
+    let own = if group.is_root() {
+        Some(Arc::clone(root))
+    } else {
+        root.led_groups.lock().get(&group).and_then(Weak::upgrade)
+    };
+    let (groups, report) = (cluster.groups(), cluster.report());
+    let shared = match own.filter(|own| !own.is_follower() && !own.services.is_stopping()) {
+        Some(own) => own,
+        // The root group's leader has no placeholder engine, and so reads from no other group's replica.
+        None if !needs_leader && root.is_follower() && groups.replica(group).is_some() => Arc::clone(root),
+        None => {
+            let leader = groups
+                .leader_of(group)
+                .and_then(|(leader, _)| report.nodes.iter().find(|node| node.number == leader.0));
+            let leader = leader.filter(|leader| leader.id != report.own_id).ok_or(NO_LEADER)?;
+            return Err(CommandError::text(format!("REDIRECT {}", leader.address)));
+        }
+    };
+    Ok((report.nodes.iter().fold("OK".into(), |line, node| format!("{line} {}", node.address)), shared))
 }
 
 struct Caller {
+    shared: Arc<Shared>,
+    group: GroupId,
+    leading: Option<Group>,
     thread: Rc<ServerThread>,
     connection: Rc<Connection>,
     /// The user at the start of the connection.
@@ -109,7 +143,7 @@ impl Caller {
             _ if need.is_prefix => (DenialReason::Key, need.key, "access all keys of the range".to_owned()),
             _ => (DenialReason::Key, need.key, "access the key".to_owned()),
         };
-        let (shared, user) = (&self.thread.shared, self.user.name());
+        let (shared, user) = (&self.shared, self.user.name());
         let denial =
             AclDenial { reason, context: DenialContext::TopLevel, object: object.to_vec(), user: user.to_vec() };
         let client = self.connection.info.list_line(shared.services.monotonic_ms());
@@ -122,7 +156,7 @@ impl Caller {
 
 impl Host for Caller {
     fn kind(&self) -> HostKind {
-        if self.thread.shared.is_follower() { HostKind::Follower } else { HostKind::Server }
+        if self.shared.is_follower() { HostKind::Follower } else { HostKind::Server }
     }
 
     fn receive(&self, buffer: Vec<u8>) -> LocalFuture<'_, (io::Result<usize>, Vec<u8>)> {
@@ -135,15 +169,15 @@ impl Host for Caller {
     }
 
     fn default_durability(&self) -> Durability {
-        self.thread.shared.services.settings().durability
+        self.shared.services.settings().durability
     }
 
     fn request_bytes_max(&self) -> usize {
-        self.thread.shared.services.settings().request_limits(true).stored_request_len
+        self.shared.services.settings().request_limits(true).stored_request_len
     }
 
     fn is_serving(&self) -> bool {
-        let (shared, mut login) = (&self.thread.shared, self.login.borrow_mut());
+        let (shared, mut login) = (&self.shared, self.login.borrow_mut());
         if login.is_outdated(&shared.accounts)
             && (login.refresh(&shared.accounts) == LoginRefresh::Deleted
                 || !login.user().has_same_permissions(&self.user))
@@ -154,7 +188,7 @@ impl Host for Caller {
     }
 
     fn is_stopping(&self) -> bool {
-        self.thread.shared.services.is_stopping()
+        self.shared.services.is_stopping()
     }
 
     fn changed(&self) -> LocalFuture<'_, ()> {
@@ -185,18 +219,27 @@ impl Host for Caller {
 
     fn replica(&self, level: ReadLevel) -> LocalFuture<'_, Option<Client>> {
         Box::pin(async move {
-            let reads = self.thread.shared.cluster.as_ref()?.reads();
-            let reader = reads.reader().filter(|reader| reader.client().slots().is_none())?;
+            let reads = Arc::clone(&self.shared.cluster.as_ref()?.groups().replica(self.group)?.reads);
+            let reader = reads.reader()?;
             reader.admit(level.freshness(reads.now_ns(), self.opened_ns)?).await.ok()?;
             Some(reader.client().clone())
         })
     }
 
+    fn group(&self) -> Option<Group> {
+        self.leading.clone()
+    }
+
+    fn known_groups(&self) -> Vec<u16> {
+        let Some(cluster) = &self.shared.cluster else { return Vec::new() };
+        cluster.groups().slot_map().ranges().iter().map(|slots| slots.start()).collect()
+    }
+
     fn on_call(&self) {
-        self.thread.shared.stats.shard(self.thread.shard).inspect(|stats| stats.commands.add(1));
+        self.shared.stats.shard(self.thread.shard).inspect(|stats| stats.commands.add(1));
     }
 
     fn on_engine_failure(&self, error: &corering_engine::Error) {
-        self.thread.shared.services.report_error(error);
+        self.shared.services.report_error(error);
     }
 }

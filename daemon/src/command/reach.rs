@@ -83,9 +83,8 @@ impl Reach {
             "key.seq" => return Reach::of_key(request.arg(1)),
             "read" => return unwrap_read(request).map_or(Reach::Keyless, |(_, entry, inner)| Reach::of(entry, inner)),
             // The root group coordinates these.
-            "tx.begin" | "tx.get" | "tx.getforupdate" | "tx.set" | "tx.del" | "tx.guard" | "tx.commit"
-            | "tx.rollback" | "tx.fate" => return Reach::Keyless,
-            _ if name.starts_with("tx.") || name.starts_with("debug") => return Reach::Unsupported,
+            _ if name.starts_with("tx.") => return Reach::Keyless,
+            _ if name.starts_with("debug") => return Reach::Unsupported,
             _ => {}
         }
         let guarded =

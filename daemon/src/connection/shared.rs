@@ -156,6 +156,8 @@ pub struct ServerState {
     pub levels: LevelHandle,
     pub identity: ArcSwap<Identity>,
     pub cluster: Option<Arc<dyn Cluster>>,
+    /// The latest engine with which this node has led each data group.
+    pub led_groups: Mutex<std::collections::HashMap<corering_groups::GroupId, std::sync::Weak<Shared>>>,
     /// The time of the last tick of each shard's housekeeping task.
     heartbeats_ms: Vec<AtomicU64>,
     /// Number of shards whose connections have all closed.
@@ -192,6 +194,7 @@ impl Shared {
             levels,
             identity: ArcSwap::from_pointee(identity),
             cluster,
+            led_groups: Mutex::default(),
             heartbeats_ms: (0..thread_count).map(|_| AtomicU64::new(0)).collect(),
             drained: Mutex::new(0),
             drained_changed: Condvar::new(),

@@ -102,9 +102,9 @@ impl Drop for Registration {
 pub struct InteractiveTx {
     transaction: Transaction,
     pub isolation: &'static str,
-    pub read_only: bool,
-    /// Its drafts, in a cluster with several groups. Dropping them resolves them.
-    pub spanning: Option<Box<dyn std::any::Any>>,
+    pub options: TransactionOptions,
+    /// Its reads and writes, in a cluster with several groups.
+    pub span: Option<Box<corering_connect::groups::Span>>,
     registration: Option<Registration>,
     /// The notifications to publish after the commit.
     notifications: Vec<Notification>,
@@ -197,7 +197,7 @@ impl InteractiveTx {
         Ok(())
     }
 
-    fn start_commit(&mut self) -> Result<(), CommandError> {
+    pub fn start_commit(&mut self) -> Result<(), CommandError> {
         self.check_open()?;
         if let Some(registration) = &self.registration
             && !registration.shared.transactions.start_commit(registration.id)
@@ -256,8 +256,7 @@ impl Transactions {
                 "TXTOOMANY a connection may have at most {OPEN_MAX} open transactions; commit or roll back one"
             )));
         }
-        let read_only = options.read_only;
-        let transaction = client.begin(options)?;
+        let transaction = client.begin(options.clone())?;
         let id = transaction.id();
         shared.transactions.0.lock().insert(id, TxState::Open);
         let registration = Some(Registration { shared: Arc::clone(shared), id });
@@ -265,11 +264,11 @@ impl Transactions {
         lists.open.push(InteractiveTx {
             transaction,
             isolation,
-            read_only,
+            options,
             registration,
             notifications,
             call_notifications: Vec::new(),
-            spanning: None,
+            span: None,
             savepoints,
         });
         Ok(id)
@@ -314,7 +313,7 @@ impl Transactions {
             return;
         }
         (interactive.registration, interactive.notifications, interactive.savepoints) = (None, Vec::new(), Vec::new());
-        interactive.spanning = None;
+        interactive.span = None;
         if lists.ended.len() >= ENDED_MAX {
             lists.ended.pop_front();
         }

@@ -16,6 +16,7 @@ mod cluster_failover;
 mod cluster_forwarding;
 mod cluster_groups;
 mod cluster_history;
+mod cluster_library;
 mod cluster_maintenance;
 mod cluster_membership;
 mod cluster_operations;

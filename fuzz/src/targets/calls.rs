@@ -1,7 +1,8 @@
 //! Fuzzes `connect/src/protocol.rs`: the requests, replies and results of remote calls.
 
+use corering_connect::groups::{Command, Query, Step};
 use corering_connect::op::Applied;
-use corering_connect::protocol::{Header, Hello, ReplyFrame, Request, WatchPage, Welcome, Write};
+use corering_connect::protocol::{GroupVersion, Header, Hello, ReplyFrame, Request, WatchPage, Welcome, Write};
 use corering_connect::service::Reply;
 use corering_connect::stats::corering_stats;
 use corering_engine::backup::Backup;
@@ -36,5 +37,5 @@ fn check_with(input: &[u8], alter: fn(u64) -> u64) {
     assert!(input.starts_with(&encoded));
     round_trips!(input, Hello, Header, Request, Write, Welcome, Applied, Committed, Reply, WatchPage, Backup, Fate);
     round_trips!(input, Vec<Option<Value>>, Vec<Entry>, Vec<LockInfo>, Vec<SessionInfo>, LockLost, LoadProgress);
-    round_trips!(input, corering_stats);
+    round_trips!(input, corering_stats, Command, Step, Query, GroupVersion);
 }

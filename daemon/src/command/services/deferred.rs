@@ -34,11 +34,11 @@ pub const COMMANDS: &[Command] = &[Command::new(
         `SAGA.BARRIER` replies at once, with 1 or 0. The user needs the permissions for the command too.",
 )];
 
-const NOT_DEFERRABLE: CommandError =
+pub const NOT_DEFERRABLE: CommandError =
     CommandError::fixed("ERR TX.CALL takes a write such as MQ.SEND, MQ.ACK, SAGA.COMPLETE or CACHE.INVALIDATE");
 
-fn call(session: &mut Session, request: Request<'_>) -> CommandResult {
-    let (id, inner) = (parse_transaction_id(request.arg(1))?, request.skip(2));
+/// Also checks the permissions.
+pub fn parse_call(session: &mut Session, inner: Request<'_>) -> Result<ServiceCall, CommandError> {
     let entry = table::find(inner.arg(0)).ok_or(NOT_DEFERRABLE)?;
     let is_service = entry.command.categories.has(Categories::QUEUE.or(Categories::SAGA).or(Categories::CACHE));
     let handler =
@@ -49,7 +49,12 @@ fn call(session: &mut Session, request: Request<'_>) -> CommandResult {
     }
     permissions::admit(session, entry, inner, Origin::Request)?;
     let WorkKind::Call(service) = handler(session.ctx(), inner)?.kind else { return Err(NOT_DEFERRABLE) };
-    let ServiceCall { call, kind } = *service;
+    Ok(*service)
+}
+
+fn call(session: &mut Session, request: Request<'_>) -> CommandResult {
+    let id = parse_transaction_id(request.arg(1))?;
+    let ServiceCall { call, kind } = parse_call(session, request.skip(2))?;
     let response = session.transactions().with(id, |tx| match kind {
         CallKind::Write => tx.call(call).map(|()| Response::Ok),
         CallKind::Barrier(barrier) => Ok(integer(tx.check_open()?.barrier(&barrier)? == Verdict::Proceed)),

@@ -5,6 +5,7 @@
 //! Leaves to `corering_groups`: the protocol. To the caller: permissions, which participants trust.
 
 mod interactive;
+pub mod library;
 pub mod participant;
 mod parts;
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 use corering_acl::{KeyPermission, KeyRequirement};
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{
-    Error, Expiry, Fate, Guard, Isolation, Keyspace, Kind, Pending, Savepoint, ScanRange, TransactionId,
-    TransactionOptions, Value,
+    Entry, Error, Expiry, Fate, Guard, Isolation, Keyspace, Kind, Pending, Savepoint, ScanRange, TransactionId,
+    TransactionOptions, Usage, Value,
 };
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request};
@@ -176,10 +176,6 @@ fn parse_begin_options(
 ) -> Result<(TransactionOptions, &'static str), CommandError> {
     let mut options =
         TransactionOptions { durability: session.ctx().write_options(Expiry::NEVER).durability, ..Default::default() };
-    if session.client().slots().is_some() {
-        // Its commit is the decision of a commit over groups.
-        options.durability = Some(corering_engine::Durability::Sync);
-    }
     let mut isolation = "serializable";
     let mut words = request.skip(1).iter();
     while let Some(word) = words.next() {
@@ -203,7 +199,7 @@ fn parse_begin_options(
     Ok((options, isolation))
 }
 
-fn reply_value(reply: &mut Reply<'_>, found: Option<&Value>) -> CommandResult {
+pub fn reply_value(reply: &mut Reply<'_>, found: Option<&Value>) -> CommandResult {
     match found {
         Some(value) => reply.bulk(require_string(value.lend())?.bytes),
         None => reply.null(),
@@ -240,9 +236,9 @@ fn get_for_update<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFu
     })
 }
 
-struct ScanOptions {
-    range: ScanRange,
-    limit: usize,
+pub struct ScanOptions {
+    pub range: ScanRange,
+    pub limit: usize,
     /// The position of the prefix among the arguments.
     prefix: Option<usize>,
 }
@@ -256,7 +252,7 @@ fn scanned_prefix(request: Request<'_>) -> Vec<KeyRequirement<'_>> {
     }
 }
 
-fn parse_scan_options(keyspace: Keyspace, request: Request<'_>) -> Result<ScanOptions, CommandError> {
+pub fn parse_scan_options(keyspace: Keyspace, request: Request<'_>) -> Result<ScanOptions, CommandError> {
     let mut prefix = None;
     let (mut lower, mut upper, mut reverse, mut limit) = (None, None, false, SCAN_DEFAULT);
     let mut words = request.skip(2).iter();
@@ -314,13 +310,17 @@ fn scan<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
         let scanned = scan_and_encode(session, &mut tx, range, limit).await;
         session.transactions().put_back(tx);
         let (found, count) = scanned?;
-        session.reply().array(2 * count);
-        for chunk in found.chunks(1 << 20) {
-            session.reply().raw(chunk);
-            session.send_if_full().await?;
-        }
-        Ok(())
+        reply_entries(session, &found, count).await
     })
+}
+
+pub async fn reply_entries(session: &mut Session, found: &[u8], count: usize) -> CommandResult {
+    session.reply().array(2 * count);
+    for chunk in found.chunks(1 << 20) {
+        session.reply().raw(chunk);
+        session.send_if_full().await?;
+    }
+    Ok(())
 }
 
 /// Returns the keys and values encoded for the reply, and the number of pairs.
@@ -331,24 +331,11 @@ async fn scan_and_encode(
     limit: usize,
 ) -> Result<(Vec<u8>, usize), CommandError> {
     let (mut found, mut count) = (Vec::new(), 0);
-    let max = session.reply_bytes_max();
     while count < limit {
         let batch_len = SCAN_ENTRIES_PER_YIELD.min(limit - count);
         let entries = tx.check_open()?.scan_async(range.clone(), batch_len).await?;
-        let mut reply = Reply::new(&mut found, session.protocol());
-        for entry in &entries {
-            reply.bulk(&entry.key);
-            match entry.value.kind {
-                Kind::BYTES => reply.bulk(&entry.value.bytes),
-                _ => reply.null(),
-            }
-        }
+        encode_entries(session, &entries, &mut found)?;
         count += entries.len();
-        if found.len() as u64 > max {
-            return Err(CommandError::text(format!(
-                "ERR the reply would be longer than {max} bytes (client-output-buffer-limit); use a smaller LIMIT"
-            )));
-        }
         match entries.into_iter().next_back() {
             Some(last) if count.is_multiple_of(SCAN_ENTRIES_PER_YIELD) => {
                 let from = Bound::Excluded(last.key);
@@ -361,6 +348,24 @@ async fn scan_and_encode(
     Ok((found, count))
 }
 
+pub fn encode_entries(session: &Session, entries: &[Entry], found: &mut Vec<u8>) -> CommandResult {
+    let mut reply = Reply::new(found, session.protocol());
+    for entry in entries {
+        reply.bulk(&entry.key);
+        match entry.value.kind {
+            Kind::BYTES => reply.bulk(&entry.value.bytes),
+            _ => reply.null(),
+        }
+    }
+    let max = session.reply_bytes_max();
+    if found.len() as u64 > max {
+        return Err(CommandError::text(format!(
+            "ERR the reply would be longer than {max} bytes (client-output-buffer-limit); use a smaller LIMIT"
+        )));
+    }
+    Ok(())
+}
+
 fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         let (keyspace, notifies, rest) = (session.keyspace(), session.ctx().notifies(), request.skip(1));
@@ -368,29 +373,40 @@ fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Co
         let expiry = options.expiry(session.wall_ms(), "tx.set")?;
         let (key, value) = (rest.arg(1), rest.arg(2));
         let (written, previous) = session.transactions().with(parse_transaction_id(request.arg(1))?, |tx| {
-            if options.is_plain() {
-                tx.put(keyspace, key, value, expiry.unwrap_or(Expiry::NEVER), notifies)?;
-                return Ok((true, None));
-            }
-            let found = tx.check_open()?.get(keyspace, key)?;
-            if options.get || options.condition.compares() {
-                found.as_ref().map(Value::lend).map(require_string).transpose()?;
-            }
-            let allowed = options.condition.allows(found.as_ref().map(|value| &value.bytes[..]))?;
-            if allowed {
-                let kept_expiry =
-                    found.as_ref().filter(|_| options.keep_ttl).map_or(Expiry::NEVER, |value| value.expiry);
-                tx.put(keyspace, key, value, expiry.unwrap_or(kept_expiry), notifies)?;
-            }
-            Ok((allowed, found))
+            let found = if options.is_plain() { None } else { tx.check_open()?.get(keyspace, key)? };
+            let written = expiry_if_allowed(&options, expiry, found.as_ref())?;
+            written.map_or(Ok(()), |expiry| tx.put(keyspace, key, value, expiry, notifies))?;
+            Ok((written.is_some(), found))
         })?;
-        match (options.get, written) {
-            (true, _) => return reply_value(&mut session.reply(), previous.as_ref()),
-            (false, true) => session.reply().ok(),
-            (false, false) => session.reply().null(),
-        }
-        Ok(())
+        reply_to_set(session, &options, written, previous.as_ref())
     })
+}
+
+/// The new value's expiry, unless the condition of `TX.SET` fails.
+pub fn expiry_if_allowed(
+    options: &StringOptions,
+    given: Option<Expiry>,
+    found: Option<&Value>,
+) -> Result<Option<Expiry>, CommandError> {
+    if options.get || options.condition.compares() {
+        found.map(Value::lend).map(require_string).transpose()?;
+    }
+    let kept = found.filter(|_| options.keep_ttl).map_or(Expiry::NEVER, |value| value.expiry);
+    Ok(options.condition.allows(found.map(|value| &value.bytes[..]))?.then_some(given.unwrap_or(kept)))
+}
+
+pub fn reply_to_set(
+    session: &mut Session,
+    options: &StringOptions,
+    written: bool,
+    previous: Option<&Value>,
+) -> CommandResult {
+    match (options.get, written) {
+        (true, _) => return reply_value(&mut session.reply(), previous),
+        (false, true) => session.reply().ok(),
+        (false, false) => session.reply().null(),
+    }
+    Ok(())
 }
 
 fn del<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
@@ -423,7 +439,7 @@ fn savepoint(session: &mut Session, request: Request<'_>) -> CommandResult {
     Ok(())
 }
 
-fn parse_savepoint(text: &[u8]) -> Result<Savepoint, CommandError> {
+pub fn parse_savepoint(text: &[u8]) -> Result<Savepoint, CommandError> {
     let number = u64::try_from(integer(text)?);
     number.map(Savepoint).map_err(|_| CommandError::NOT_AN_INTEGER)
 }
@@ -478,9 +494,13 @@ fn commit<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a,
 }
 
 fn info(session: &mut Session, request: Request<'_>) -> CommandResult {
-    let (isolation, read_only, usage) = session.transactions().with(parse_transaction_id(request.arg(1))?, |tx| {
+    reply_info(session, parse_transaction_id(request.arg(1))?, None)
+}
+
+pub fn reply_info(session: &mut Session, id: TransactionId, of_groups: Option<Usage>) -> CommandResult {
+    let (isolation, read_only, usage) = session.transactions().with(id, |tx| {
         tx.check_open()?;
-        Ok((tx.isolation, tx.read_only, tx.usage()))
+        Ok((tx.isolation, tx.options.read_only, of_groups.unwrap_or(tx.usage())))
     })?;
     let mut reply = session.reply();
     reply.map(8);
@@ -503,22 +523,28 @@ fn info(session: &mut Session, request: Request<'_>) -> CommandResult {
 }
 
 fn fate<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
-    const OPEN: CommandError =
-        CommandError::fixed("ERR the transaction is open on this connection; end it with TX.COMMIT or TX.ROLLBACK");
-    const COMMITTING: CommandError = CommandError::fixed("TRYAGAIN the transaction is being committed; try again");
     Box::pin(async move {
-        let id = parse_transaction_id(request.arg(1))?;
-        if session.transactions().has_open(id) {
-            return Err(OPEN);
-        }
-        match session.open_transactions().finalize_outcome(id) {
-            TxStatus::Committing => return Err(COMMITTING),
-            TxStatus::Ended => {}
-        }
+        let id = finalize_outcome(session, request)?;
         match session.client().fate(id).await? {
             Fate::Committed(commit) => session.reply().integer(i64::try_from(commit.0).unwrap_or(i64::MAX)),
             Fate::NotCommitted => session.reply().null(),
         }
         Ok(())
     })
+}
+
+/// Makes sure that the transaction of `TX.FATE` can no longer commit.
+pub fn finalize_outcome(session: &Session, request: Request<'_>) -> Result<TransactionId, CommandError> {
+    const OPEN: CommandError =
+        CommandError::fixed("ERR the transaction is open on this connection; end it with TX.COMMIT or TX.ROLLBACK");
+    const COMMITTING: CommandError = CommandError::fixed("TRYAGAIN the transaction is being committed; try again");
+
+    let id = parse_transaction_id(request.arg(1))?;
+    if session.transactions().has_open(id) {
+        return Err(OPEN);
+    }
+    match session.open_transactions().finalize_outcome(id) {
+        TxStatus::Committing => Err(COMMITTING),
+        TxStatus::Ended => Ok(id),
+    }
 }

@@ -4,7 +4,7 @@
 //! and resolving need the permission to write all keys.
 
 use corering_acl::{KeyPermission, KeyRequirement};
-use corering_engine::prepared::{Decision, check_name};
+use corering_engine::prepared::{Decision, PreparedInfo, check_name};
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{Error, Tx};
 use corering_exec::config::DATABASES;
@@ -68,21 +68,26 @@ fn prepare<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a
 
 fn list<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let (mut prepared, now_ms) = (session.client().prepared().await?, session.wall_ms());
+        let mut prepared = session.client().prepared().await?;
         prepared.retain(|info| info.coordinator.is_empty());
-        let mut reply = session.reply();
-        reply.array(prepared.len());
-        for info in prepared {
-            reply.map(3);
-            reply.bulk(b"name");
-            reply.bulk(&info.name);
-            reply.bulk(b"age-ms");
-            reply.integer(now_ms.saturating_sub(info.prepared_ms).cast_signed());
-            reply.bulk(b"writes");
-            reply.integer(info.writes.cast_signed());
-        }
+        reply_prepared(session, prepared);
         Ok(())
     })
+}
+
+pub fn reply_prepared(session: &mut Session, prepared: Vec<PreparedInfo>) {
+    let now_ms = session.wall_ms();
+    let mut reply = session.reply();
+    reply.array(prepared.len());
+    for info in prepared {
+        reply.map(3);
+        reply.bulk(b"name");
+        reply.bulk(&info.name);
+        reply.bulk(b"age-ms");
+        reply.integer(now_ms.saturating_sub(info.prepared_ms).cast_signed());
+        reply.bulk(b"writes");
+        reply.integer(info.writes.cast_signed());
+    }
 }
 
 fn commit<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
@@ -101,7 +106,7 @@ fn commit<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a,
 }
 
 /// The commands of the transaction may have run in another process, so its events come from its writes.
-fn notifications_of(tx: &Tx<'_>) -> Result<Vec<Notification>, Error> {
+pub fn notifications_of(tx: &Tx<'_>) -> Result<Vec<Notification>, Error> {
     let mut all = Vec::new();
     tx.each_written(&mut Vec::new(), |keyspace, key| {
         if keyspace.0 < DATABASES {

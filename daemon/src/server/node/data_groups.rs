@@ -17,6 +17,7 @@ use corering_groups::{GroupId, Groups, Leader};
 use parking_lot::Mutex;
 
 use super::thread::NodeThreads;
+use crate::command::spanning::library;
 use crate::command::spanning::participant::Commands;
 use crate::connection::shared::Shared;
 
@@ -46,7 +47,7 @@ impl GroupService for DataGroups {
         }
         let shared = Arc::new(self.threads.shared.for_group(leader, host));
         shared.services.configure_eviction(&leader.client);
-        leader.participant.get_or_init(|| Box::new(Commands::new(leader, &shared.services)));
+        leader.participant.get_or_init(|| library::start(&shared, Commands::new(leader, &shared.services)));
         let lock_sessions = Arc::clone(&shared.lock_sessions);
         leader.client.on_lock_lost(move |lost| lock_sessions.notify_lock_lost(lost));
         self.threads.set_group_role(leader.group, Some(&shared));

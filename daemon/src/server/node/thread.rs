@@ -186,6 +186,7 @@ impl NodeThread {
                         .filter(|(origin, _)| origin.group == group)
                         .for_each(|(_, link)| link.changed.notify());
                     server.count_connections();
+                    server.wake_connections();
                 }
                 ThreadCommand::SetRole(shared) => {
                     self.leader.replace(shared.map(|shared| self.lead(shared)));

@@ -1,0 +1,176 @@
+//! Serves the [`Command`]s of other groups, as drafts of their two-phase commits.
+//!
+//! Guards: a command runs only at a confirmed leader with exactly the slots that it names (law 18).
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use corering_groups::{CallError, CallResult, Draft, GroupId, Groups, Leader, Participant, Transaction};
+
+use super::part::Part;
+use super::{Command, Commands, Group, decode, unavailable};
+use crate::engine::prepared::{Decision, Prepare};
+use crate::engine::runtime::{Executor, LocalFuture};
+use crate::engine::wire::Wire;
+use crate::engine::{self, Pending, UpdateResults};
+use crate::server::session::Encoded;
+use crate::status::corering_status::*;
+use crate::{Error, Result};
+
+/// Short enough not to delay the Raft messages on the same connection.
+const PIECE_LEN: usize = 2 << 20;
+
+/// Runs one command in each of some groups, all at once. Commands and replies may have any length.
+pub(super) async fn send(txn: &mut Transaction, mut commands: Vec<(GroupId, Vec<u8>)>) -> Result<Vec<Encoded>> {
+    for (group, command) in commands.iter_mut().filter(|(_, command)| command.len() > PIECE_LEN) {
+        for bytes in command.chunks(PIECE_LEN) {
+            txn.run(vec![(*group, Command::Piece { bytes, is_last: false }.to_wire())]).await?;
+        }
+        *command = Command::Piece { bytes: &[], is_last: true }.to_wire();
+    }
+    let (groups, mut replies) = (Vec::from_iter(commands.iter().map(|(group, _)| *group)), Vec::new());
+    for (group, mut reply) in groups.into_iter().zip(txn.run(commands).await?) {
+        // The last byte of each piece says whether another follows.
+        while reply.pop() == Some(1) {
+            reply.append(&mut txn.run(vec![(group, Command::Fetch.to_wire())]).await?[0]);
+        }
+        replies.push(decode(&reply)?);
+    }
+    Ok(replies)
+}
+
+/// Adds these commands to those of another participant.
+#[derive(Clone)]
+pub struct Drafts {
+    groups: Weak<Groups>,
+    leader: Weak<Leader>,
+    commands: Arc<dyn Commands>,
+    other: Arc<dyn Participant>,
+}
+
+impl Drafts {
+    pub fn new(Group { groups, leader, commands }: Group, other: impl Participant + 'static) -> Drafts {
+        Drafts { groups: Arc::downgrade(&groups), leader: Arc::downgrade(&leader), commands, other: Arc::new(other) }
+    }
+
+    fn group(&self) -> engine::Result<Group> {
+        let (groups, leader) = self.groups.upgrade().zip(self.leader.upgrade()).ok_or(engine::Error::Closed)?;
+        Ok(Group { groups, leader, commands: Arc::clone(&self.commands) })
+    }
+}
+
+impl Participant for Drafts {
+    fn new_draft(&self) -> Box<dyn Draft> {
+        self.other.new_draft()
+    }
+
+    fn new_draft_for(&self, command: &[u8]) -> Box<dyn Draft> {
+        if !Command::is_one(command) {
+            return self.other.new_draft();
+        }
+        Box::new(PartDraft {
+            drafts: self.clone(),
+            part: None,
+            received: Vec::new(),
+            unsent: Vec::new(),
+            results: UpdateResults::default(),
+            publishes_events: false,
+        })
+    }
+}
+
+struct PartDraft {
+    drafts: Drafts,
+    part: Option<Part>,
+    received: Vec<u8>,
+    /// The remaining pieces of the reply, the last one first.
+    unsent: Vec<Vec<u8>>,
+    results: UpdateResults,
+    publishes_events: bool,
+}
+
+impl PartDraft {
+    async fn receive(&mut self, bytes: &[u8], executor: &dyn Executor) -> Encoded {
+        let reply = match Command::from_wire(bytes).ok_or_else(Error::malformed)? {
+            Command::Fetch => None,
+            Command::Piece { bytes, is_last } => {
+                self.received.extend(bytes);
+                if !is_last {
+                    return Ok(Vec::new());
+                }
+                let whole = std::mem::take(&mut self.received);
+                Some(self.execute(Command::from_wire(&whole).ok_or_else(Error::malformed)?, executor).await?)
+            }
+            command => Some(self.execute(command, executor).await?),
+        };
+        if let Some(reply) = reply {
+            self.unsent = reply.to_wire().chunks(PIECE_LEN).rev().map(<[u8]>::to_vec).collect();
+        }
+        let mut piece = self.unsent.pop().ok_or_else(Error::malformed)?;
+        piece.push((!self.unsent.is_empty()).into());
+        Ok(piece)
+    }
+
+    /// The outer error ends the transaction, and the inner one only fails the command.
+    async fn execute(&mut self, command: Command<'_>, executor: &dyn Executor) -> Result<Encoded> {
+        let group = self.drafts.group()?;
+        group.client().let_in().await?;
+        let result = match command {
+            Command::Piece { .. } | Command::Fetch => Err(Error::malformed()),
+            Command::Step { slots, .. } | Command::Query { slots, .. } if slots != group.slots() => {
+                return Err(unavailable());
+            }
+            Command::Query { query, .. } => group.answer(query, executor).await,
+            Command::Step { context, step, .. } => {
+                let part = match &mut self.part {
+                    Some(part) => part,
+                    none => none.insert(Part::new(group.client().begin(context.options.clone())?)),
+                };
+                part.tx.adopt(context.id, Duration::ZERO);
+                self.publishes_events = context.publishes_events;
+                part.run(&group, &context, Wire::from_wire(step).ok_or_else(Error::malformed)?, executor).await
+            }
+        };
+        let has_ended = self.part.as_ref().is_some_and(|part| !part.tx.is_open());
+        match result {
+            Err(error) if has_ended || matches!(error.status, CORERING_ERROR_CLOSED | CORERING_ERROR_POISONED) => {
+                Err(error)
+            }
+            result => Ok(result),
+        }
+    }
+}
+
+impl Draft for PartDraft {
+    fn run<'a>(&'a mut self, command: &'a [u8], executor: &'a dyn Executor) -> LocalFuture<'a, CallResult> {
+        Box::pin(async move { Ok(self.receive(command, executor).await?) })
+    }
+
+    fn validate(&self) -> Pending<bool> {
+        self.part.as_ref().map_or(Pending::ready(Ok(true)), |part| part.tx.validate_reads().then(|()| Ok(true)))
+    }
+
+    fn prepare(&mut self, prepare: Prepare) -> LocalFuture<'_, CallResult<()>> {
+        Box::pin(async move {
+            let tx = &mut self.part.as_mut().ok_or(CallError::Conflict)?.tx;
+            self.results = tx.update_results();
+            Ok(tx.prepare_part(prepare).await.map(drop).map_err(Error::from)?)
+        })
+    }
+
+    fn report(&self) -> Vec<u8> {
+        self.results.get().to_vec().to_wire()
+    }
+
+    fn commit(self: Box<Self>, name: Vec<u8>) -> LocalFuture<'static, engine::Result<()>> {
+        Box::pin(async move {
+            let Group { leader, commands, .. } = self.drafts.group()?;
+            let commands = self.publishes_events.then_some(commands);
+            let resolved = leader
+                .client
+                .resolve(name, Decision::Commit, move |tx| commands.as_ref().map(|it| it.events(tx)).transpose());
+            resolved.await?.value.into_iter().flatten().for_each(|publish| publish());
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,275 @@
+//! The library and `TX.*` on real nodes with several groups (docs/connect.md). The keys `a` to `d` are
+//! in four groups.
+
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
+use std::time::Duration;
+
+use corering_connect::op::{Action, Applied, Op};
+use corering_connect::status::corering_status::*;
+use corering_connect::{Batch, ConnectOptions, Connection, Result, Transaction, Watch, Write};
+use corering_engine::replication::ReadLevel;
+use corering_engine::{
+    CommitTs, Expiry, Keyspace, ScanRange, Update, UpdateResult, Value, WatchKeys, WatchOptions, What, parse_integer,
+};
+
+use crate::cluster_groups::{TAGS, admin, expect, grow, text, three_nodes};
+use crate::common::cluster::Cluster;
+use crate::common::{Client, Server, SetOnDrop, until};
+
+const MAIN: Keyspace = Keyspace::DEFAULT;
+const COUNTERS: Keyspace = Keyspace(1);
+const PATIENCE: Duration = Duration::from_secs(90);
+
+fn connect(cluster: &Cluster, options: ConnectOptions) -> Connection {
+    let url = format!("corering://127.0.0.1:{}", cluster.port(0));
+    Connection::connect(&url, ConnectOptions { timeout: PATIENCE, ..options }).unwrap()
+}
+
+fn one_grown_node() -> Cluster {
+    let mut cluster = Cluster::unstarted(&["--groups-per-node", "4", "--segment-bytes", "1mb"]);
+    cluster.start(0, &[]);
+    cluster.invitation("start");
+    grow(&cluster);
+    cluster
+}
+
+fn number(value: Option<Value>) -> i64 {
+    value.map_or(0, |value| parse_integer(&value.bytes).unwrap())
+}
+
+fn incr(key: &str, by: i64, keyspace: Keyspace) -> Write<'_> {
+    Write::Update { keyspace, key: key.as_bytes(), update: Update::Incr { by, expiry: Expiry::NEVER }, session: None }
+}
+
+fn watch_counters(db: &Connection, from: Option<CommitTs>) -> Result<Watch> {
+    db.watch_selection(COUNTERS, WatchKeys::Prefix(Vec::new()).into(), WatchOptions { from, ..Default::default() })
+}
+
+/// Each round adds three to each counter: twice in a pipeline, and once in a batch over all groups.
+fn count(db: &Connection, round: i64) {
+    let queued = [1, 2].map(|step| {
+        let op = |key: &str| Op {
+            keyspace: COUNTERS,
+            key: key.into(),
+            action: Action::Incr { by: 1, expiry: Expiry::NEVER },
+        };
+        TAGS.map(|key| (step, db.pipeline(op(key), Vec::new(), Default::default())))
+    });
+    db.kick();
+    for (step, call) in queued.into_iter().flatten() {
+        assert_eq!(call.wait().unwrap(), Applied::Number(3 * round + step));
+    }
+    let mut batch = Batch::default();
+    (0..4).for_each(|at| _ = batch.push(&incr(TAGS[(at + round as usize) % 4], 1, COUNTERS)));
+    let committed = db.write_batch(&batch, Vec::new(), Default::default()).wait().unwrap();
+    assert_eq!(committed.results, vec![UpdateResult::Number(3 * round + 3); 4]);
+}
+
+fn transfer(db: &Connection, round: i64, receipts: &str) {
+    let run = |tx: &Transaction| {
+        let keys = [0, 1, 2, 3].map(|at| TAGS[(at + round as usize) % 4].as_bytes());
+        let balances = keys.iter().map(|key| tx.get(MAIN, key).map(number)).collect::<Result<Vec<_>>>()?;
+        assert_eq!(balances.iter().sum::<i64>(), 0, "even an attempt that fails reads one state");
+        tx.put(MAIN, keys[0], (balances[0] - round).to_string().as_bytes())?;
+        tx.put(MAIN, keys[3], (balances[3] + round).to_string().as_bytes())?;
+        tx.write(incr(receipts, 1, Keyspace(2)))
+    };
+    db.transact(Default::default(), run).unwrap();
+    assert_eq!(number(db.get(Keyspace(2), receipts.as_bytes()).unwrap()), round + 1);
+}
+
+fn audit(db: &Connection, _round: i64) {
+    assert_eq!(db.multi_get(None, MAIN, &TAGS.map(str::as_bytes)).unwrap().into_iter().map(number).sum::<i64>(), 0);
+    loop {
+        let cursor = db.cursor(None, ScanRange::all(MAIN));
+        match cursor.and_then(|it| it.entries().map(|entry| Ok(number(Some(entry?.value)))).sum::<Result<i64>>()) {
+            Ok(sum) => return assert_eq!(sum, 0),
+            // An iterator ends with the leader of any group.
+            Err(error) => assert!(error.is_retryable(), "{error}"),
+        }
+    }
+}
+
+#[test]
+fn a_connected_program_loses_and_repeats_nothing_while_the_cluster_grows_splits_and_fails_over() {
+    let (mut cluster, is_over, rounds) = (three_nodes(), &AtomicBool::new(false), [0; 4].map(AtomicI64::new));
+    let db = &connect(&cluster, Default::default());
+    let (watch, seen) = (watch_counters(db, None).unwrap(), [0; 4].map(AtomicI64::new));
+    let observe = |wait| {
+        let Some(update) = watch.wait_update(Some(wait)).unwrap() else { return };
+        for change in update.event.changes {
+            let at = TAGS.iter().position(|key| key.as_bytes() == change.key).unwrap();
+            let What::Put { value, .. } = &change.what else { panic!("{change:?}") };
+            assert_eq!(parse_integer(value), Some(seen[at].fetch_add(1, SeqCst) + 1));
+        }
+    };
+    let workloads: [fn(&Connection, i64); 4] =
+        [count, audit, |db, round| transfer(db, round, "a"), |db, round| transfer(db, round, "b")];
+    std::thread::scope(|scope| {
+        let _stop = SetOnDrop(is_over);
+        for (workload, rounds) in workloads.iter().zip(&rounds) {
+            scope.spawn(move || {
+                while !is_over.load(SeqCst) {
+                    workload(db, rounds.load(SeqCst));
+                    rounds.fetch_add(1, SeqCst);
+                    std::thread::sleep(Duration::from_millis(100));
+                }
+            });
+        }
+        scope.spawn(|| {
+            while !is_over.load(SeqCst) {
+                observe(Duration::from_millis(100))
+            }
+        });
+        let await_progress = || {
+            for (rounds, before) in rounds.each_ref().map(|rounds| (rounds, rounds.load(SeqCst))) {
+                until("each workload goes on", || rounds.load(SeqCst) > before + 1);
+            }
+        };
+        await_progress();
+        grow(&cluster);
+        await_progress();
+        // The cluster is balanced, so this node leads a data group too.
+        let leader = cluster.leader();
+        cluster.nodes[leader].take().unwrap().kill();
+        await_progress();
+        cluster.start(leader, &[]);
+    });
+    let total = 3 * rounds[0].load(SeqCst);
+    until("the watch has every change", || {
+        observe(Duration::ZERO);
+        seen.iter().all(|seen| seen.load(SeqCst) == total)
+    });
+    let follower = connect(&cluster, ConnectOptions { read_level: ReadLevel::Own, ..Default::default() });
+    assert_eq!(TAGS.map(|key| number(follower.get(COUNTERS, key.as_bytes()).unwrap())), [total; 4]);
+}
+
+/// `@` is a transaction, and `#` a key.
+const STEPS: &str = "GET @ #|GETFORUPDATE @ #|SET @ # x|SET @ # y NX GET|SET @ # z XX|DEL @ # #|SAVEPOINT @|SAVEPOINT @|\
+    ROLLBACKTO @ 1|ROLLBACKTO @ 2|ROLLBACKTO @ 3|RELEASE @ 2|RELEASE @ 4|SCAN @|SCAN @ AFTER # LIMIT 2|SCAN @ TO # REVERSE|\
+    CALL @ MQ.SEND # hello|CALL @ SAGA.BARRIER # ACTION";
+
+#[test]
+fn interactive_transactions_over_groups_reply_as_a_standalone_server_does() {
+    let (cluster, standalone) = (one_grown_node(), Server::start(&[]));
+    let (mut clients, mut rng) = ([Client::connect(cluster.port(0)), standalone.client()], fastrand::Rng::with_seed(0));
+    let steps = Vec::from_iter(STEPS.split('|'));
+    for options in ["", " ISOLATION SNAPSHOT", " READONLY", ""].repeat(3) {
+        let ids = clients.each_mut().map(|client| client.text(&format!("TX.BEGIN{options}")));
+        let mut history = Vec::new();
+        for _ in 0..40 {
+            let words = steps[rng.usize(..steps.len())].split(' ');
+            let words = words.map(|word| word.replace('#', &rng.char('a'..='h').to_string()));
+            let step = format!("TX.{}", Vec::from_iter(words).join(" "));
+            let [grown, expected] = [0, 1].map(|at| text(&clients[at].cmd(&step.replace('@', &ids[at]))));
+            history.push(step);
+            assert_eq!(grown, expected, "{options}: {history:?}");
+        }
+        let [grown, expected] = [0, 1].map(|at| {
+            clients[at].integer(&format!("TX.COMMIT {}", ids[at]));
+            text(&clients[at].cmd("MGET a b c d e f g h"))
+        });
+        assert_eq!(grown, expected);
+    }
+    until("the same queues exist", || clients[0].cmd("MQ.LIST") == clients[1].cmd("MQ.LIST"));
+    let [client, _] = &mut clients;
+    let [joins, returns, scans, reads] = ["", "", "", " READONLY"].map(|it| client.text(&format!("TX.BEGIN{it}")));
+    let lines = format!(
+        "
+        FLUSHDB => OK
+        MSET a 1 b 1 => OK
+        TX.GET {joins} a => 1
+        TX.GET {returns} {{a}}other => Null
+        TX.GET {reads} a => 1
+        MSET a 2 b 2 => OK
+        TX.GET {joins} b => CONFLICT…
+        TX.GET {returns} b => 2
+        TX.GET {returns} a => CONFLICT…
+        TX.SCAN {reads} => a 1 b 1
+        TX.SCAN {scans} => a 2 b 2
+        TX.SET {scans} a 3 => OK
+        SET c phantom => OK
+        TX.COMMIT {scans} => CONFLICT…
+        GET a => 2"
+    );
+    expect(client, &lines);
+}
+
+fn check_permissions(cluster: &Cluster) {
+    Client::connect(cluster.port(0)).ok("ACL SETUSER app on >secret ~a +@all");
+    let db = connect(
+        cluster,
+        ConnectOptions { user: Some("app".into()), password: Some("secret".into()), ..Default::default() },
+    );
+    let (mut batch, tx) = (Batch::default(), db.begin(Default::default()).unwrap());
+    tx.get(MAIN, b"a").unwrap();
+    batch.push(&incr("a", 1, MAIN)).push(&incr("b", 1, MAIN));
+    let refused = [
+        db.get(MAIN, b"b").err(),
+        db.multi_get(None, MAIN, &[b"a", b"b"]).err(),
+        db.write_batch(&batch, Vec::new(), Default::default()).wait().err(),
+        db.cursor(None, ScanRange::all(MAIN)).err(),
+        tx.put(MAIN, b"b", b"1").err(),
+        db.commit_prepared("any").wait().err(),
+    ];
+    assert_eq!(refused.map(|error| error.map(|it| it.status)), [Some(CORERING_ERROR_DENIED); 6]);
+}
+
+#[test]
+fn prepared_transactions_snapshots_and_permissions_span_groups() {
+    let mut cluster = one_grown_node();
+    let db = connect(&cluster, Default::default());
+    check_permissions(&cluster);
+    let prepare = |name: &str, keys: &[&str]| {
+        let tx = db.begin(Default::default())?;
+        keys.iter().try_for_each(|key| tx.write(incr(key, 1, MAIN)).map(drop))?;
+        tx.prepare(name).wait()
+    };
+    prepare("library", &["a", "b"]).unwrap();
+    assert_eq!(prepare("library", &["c"]).unwrap_err().status, CORERING_ERROR_WRONG_STATE);
+    let mut client = Client::connect(cluster.port(0));
+    let id = client.text("TX.BEGIN");
+    expect(&mut client, &format!("TX.SET {id} c 1 => OK\nTX.SET {id} d 1 => OK\nTX.PREPARE {id} resp => OK"));
+    cluster.nodes[0].take().unwrap().kill();
+    cluster.start(0, &[]);
+
+    let listed = Vec::from_iter(db.prepared().wait().unwrap().into_iter().map(|it| (it.name, it.writes)));
+    assert_eq!(listed, [("library".into(), 2), ("resp".into(), 2)]);
+    assert_eq!(db.get_at(Some(&db.snapshot().unwrap()), MAIN, b"b").unwrap_err().status, CORERING_ERROR_CONFLICT);
+    // This also has the other transaction's groups ask for its outcome.
+    assert!(db.rollback_prepared("resp").wait().unwrap());
+    let version = db.commit_prepared("library").wait().unwrap().0;
+    let lines = format!(
+        "
+        MGET a b c d => 1 1 Null Null
+        TX.COMMITPREPARED library => {version}
+        TX.ROLLBACKPREPARED library => WRONGSTATE…
+        TX.COMMITPREPARED resp => WRONGSTATE…
+        TX.COMMITPREPARED other => NOTFOUND…
+        TX.ROLLBACKPREPARED other => 0"
+    );
+    expect(&mut Client::connect(cluster.port(0)), &lines);
+    for name in ["library", "resp", "other"] {
+        assert_eq!(prepare(name, &["d"]).unwrap_err().status, CORERING_ERROR_WRONG_STATE);
+    }
+
+    // A watch continues a snapshot exactly, also over a split.
+    count(&db, 0);
+    let listed = db.snapshot().unwrap().version();
+    count(&db, 1);
+    admin(&cluster, &["split", "12288"]);
+    count(&db, 2);
+    let watch = watch_counters(&db, Some(listed)).unwrap();
+    let changes = (0..24).flat_map(|_| watch.wait_update(Some(PATIENCE)).unwrap().unwrap().event.changes);
+    let values = changes.filter(|change| change.key == b"a").flat_map(|change| match &change.what {
+        What::Put { value, .. } => value.clone(),
+        What::Deleted => Vec::new(),
+    });
+    assert_eq!(Vec::from_iter(values), b"456789");
+    assert_eq!(watch_counters(&db, Some(CommitTs(1))).err().unwrap().status, CORERING_ERROR_COMPACTED);
+
+    // It takes several frames each way.
+    let (large, tx) = (b"0123456".repeat(2_500_000), db.begin(Default::default()).unwrap());
+    tx.put(MAIN, b"b", b"").and_then(|()| tx.put(MAIN, b"c", &large)).unwrap();
+    assert!(tx.get(MAIN, b"c").unwrap().unwrap().bytes == large);
+}
