@@ -37,7 +37,7 @@ pub use coordinator::{DecisionRecord, Transaction, TxnId};
 pub use leader::Leader;
 pub use node::{Config, Environment, Groups};
 pub use participant::{Draft, Participant};
-pub use pause::RunningCommit;
+pub use pause::{RunningCommit, UNIDENTIFIED};
 pub use replica::{Ended, LocalReplica};
 pub use slot_map::{GroupId, SlotMap};
 pub use tasks::{join_all, timeout};

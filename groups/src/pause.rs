@@ -2,19 +2,28 @@
 //!
 //! Guards: a pause counts only if every group was held from before the first snapshot until after its
 //! own (law 27). Every step ends by itself. Pauses take at most half of the time.
-//! Leaves to the engine: a snapshot refuses the keys of transactions that are still prepared.
+//! Leaves to the engine: a snapshot refuses the keys that are prepared for outside coordinators.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_engine::prepared::PreparedInfo;
 use corering_engine::runtime::Executor;
-use corering_engine::wire_enums;
+use corering_engine::{TransactionId, wire_enums};
 use parking_lot::Mutex;
 
 use crate::frames::Call;
 use crate::gate::POLL_INTERVAL;
 use crate::tasks::join_all;
 use crate::{CallError, CallResult, GroupId, Groups, Leader};
+
+/// The id in the record of an interactive transaction's part, unless an outside coordinator decides it.
+pub const UNIDENTIFIED: TransactionId = TransactionId(0);
+
+/// Whether it is worth waiting for.
+fn is_decided_by_group(prepared: &PreparedInfo) -> bool {
+    !prepared.coordinator.is_empty() && prepared.transaction.is_none_or(|id| id == UNIDENTIFIED)
+}
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PauseStep {
@@ -71,7 +80,7 @@ impl Leader {
     pub async fn await_recent_resolves(&self, age_max: Duration, executor: &dyn Executor) {
         let (intents, clock) = (self.client.intents(), self.client.clock());
         let is_recent = |at_ms: u64| Duration::from_millis(clock.wall_ms().saturating_sub(at_ms)) < age_max;
-        let are_done = || !intents.blocking().any(|it| !it.coordinator.is_empty() && is_recent(it.prepared_ms));
+        let are_done = || !intents.blocking().any(|it| is_decided_by_group(it) && is_recent(it.prepared_ms));
         // Those that remain cause conflicts.
         let _ = self.poll(age_max.as_nanos() as u64, executor, are_done).await;
     }
@@ -101,8 +110,8 @@ impl Leader {
             PauseStep::Hold => {
                 self.try_hold(owner, time_ns);
                 let hold = self.hold_of(owner).ok_or(CallError::Conflict)?;
-                self.poll(time_ns, executor, || !self.is_preparing()).await?;
-                self.await_recent_resolves(Duration::from_nanos(2 * time_ns), executor).await;
+                let is_settled = || !self.is_preparing() && !self.client.intents().blocking().any(is_decided_by_group);
+                self.poll(time_ns, executor, is_settled).await?;
                 Ok(hold)
             }
             PauseStep::Resume(hold) => {

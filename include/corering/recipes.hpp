@@ -69,12 +69,20 @@ public:
     }
 
 private:
+    /// A snapshot of several groups has a version below this.
+    static constexpr std::uint64_t group_versions_end = std::uint64_t{1} << 48;
+
     void begin() {
         watch_options options;
         options.prefix = prefix_;
         watch_ = db_.watch_keys(options);
         const corering::snapshot view = db_.new_snapshot();
         seen_ = view.version();
+        if (seen_ < group_versions_end) {
+            // Events cannot be compared with that version, but a watch can start from it.
+            options.since = seen_;
+            watch_ = db_.watch_keys(options);
+        }
         range over;
         over.prefix = prefix_;
         over.snapshot = &view;

@@ -20,6 +20,8 @@ T = TypeVar("T")
 
 #: What the `db` fixture is: directory, shared, server, cluster, or grown: one node with four groups.
 BACKEND = os.environ.get("CORERING_TEST_BACKEND", "directory")
+#: Each of several groups has its own versions, and its own order of changes (docs/connect.md).
+ONE_GROUP = BACKEND != "grown"
 _SMALL = ["--shards", "2", "--memtable-bytes", "1mb", "--segment-bytes", "1mb"]
 
 

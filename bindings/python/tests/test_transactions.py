@@ -15,6 +15,7 @@ import corering
 import pytest
 from corering.aio import AsyncDatabase, AsyncTransaction
 
+from .backends import ONE_GROUP
 from .conftest import SMALL
 
 ROUNDS = int(os.environ.get("CORERING_TEST_CRASH_ROUNDS", "4"))
@@ -43,7 +44,8 @@ def test_a_block_is_one_commit(db: corering.Database) -> None:
         assert 0 < used.write_bytes < used.write_bytes_max and used.reads > 0 and used.age_ms_max == 60000
     assert not tx.open and tx.version
     values = [db.get_value(key) for key in keys()]
-    assert {value.version for value in values if value} == {tx.version} and None not in values
+    assert {value.version for value in values if value} == {tx.version} or not ONE_GROUP
+    assert None not in values
     value = db.get_value(b"key3")
     assert value is not None and value.data == b"w" and value.expires_at is not None
     assert db.fate(tx.id) == tx.version

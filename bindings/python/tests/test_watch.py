@@ -16,6 +16,7 @@ import corering
 import pytest
 from corering import aio, recipes
 
+from .backends import ONE_GROUP
 from .conftest import SMALL
 from .test_locks import eventually
 
@@ -32,6 +33,10 @@ def test_changes_come_in_order_and_together(db: corering.Database) -> None:
         assert watch.next(timeout=0) is None and watch.next(timeout=0.01) is None
         event = one.next(timeout=10)
         assert event is not None and event.changes[0].value == b""
+        if not ONE_GROUP:
+            with pytest.raises(corering.CompactedError, match="several groups"):
+                db.watch(prefix=b"", since=versions[1])
+            return
         eventually(lambda: one.progress >= third.version)
         with db.watch(prefix=b"", since=versions[1]) as again:
             assert next(again).version == versions[2]
@@ -53,8 +58,8 @@ def test_a_lagging_watcher_learns_where_to_resume(db: corering.Database) -> None
     with db.watch(limit_bytes=5000) as watch:
         versions = [db.put(b"k", b"x" * 500) for _ in range(100)]
         with pytest.raises(corering.LaggedError):
-            while True:
-                watch.next(timeout=20)
+            while event := watch.next(timeout=20):
+                versions.remove(event.version)
         resume = watch.progress
     with db.watch(since=resume) as again:
         for version in (version for version in versions if version > resume):

@@ -5,14 +5,17 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use super::{lock, random};
+use crate::Error;
 use crate::engine::slots::SLOTS;
 use crate::engine::{CommitTs, TxNumber};
 use crate::protocol::{GroupVersion, Versions};
 use crate::status::corering_status::CORERING_ERROR_COMPACTED;
-use crate::{Error, Result};
 
-/// No engine reaches this commit or transaction number. Those from here on are the client's own.
+/// No engine reaches this transaction number. Those from here on are the client's own.
 pub const CLIENT_NUMBERS: u64 = 1 << 62;
+/// The names of versions start between this and its double, below the commit numbers. A program that
+/// skips the events up to a snapshot's version then skips none, rather than all.
+const VERSION_NAMES: u64 = 1 << 46;
 const REMEMBERED_MAX: usize = 4096;
 
 pub struct Common {
@@ -61,16 +64,15 @@ impl Common {
         let number = match all.last_key_value() {
             Some((number, last)) if *last == versions => return CommitTs(*number),
             Some((number, _)) => number + 1,
-            None => CLIENT_NUMBERS + random() % (CLIENT_NUMBERS / 2),
+            None => VERSION_NAMES + random() % VERSION_NAMES,
         };
         remember(&mut all, number, versions);
         CommitTs(number)
     }
 
-    /// Undoes [`Common::name_versions`]. `None` for the commit number of one group.
-    pub fn versions_named(&self, name: Option<CommitTs>) -> Result<Option<Versions>> {
-        let name = name.filter(|name| name.0 >= CLIENT_NUMBERS && self.has_groups());
-        name.map(|name| lock(&self.versions).get(&name.0).cloned().ok_or_else(foreign_position)).transpose()
+    /// Undoes [`Common::name_versions`]. `None` for any other number.
+    pub fn versions_named(&self, name: CommitTs) -> Option<Versions> {
+        lock(&self.versions).get(&name.0).cloned()
     }
 
     pub fn record_attempt(&self, own: TxNumber, slot: u16, in_group: TxNumber) {

@@ -5,6 +5,7 @@
 //! the server as it does locally.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -12,9 +13,12 @@ use super::channel::Channel;
 use super::groups::foreign_position;
 use super::{Call, Connection, lock, set_deadline};
 use crate::engine::slots::{SLOTS, SlotRange, slot_of};
-use crate::engine::{CommitTs, Keyspace, WatchKeys, WatchOptions, WatchSelection, WatchUpdate};
+use crate::engine::{
+    CommitTs, DeletedRange, Keyspace, ScanRange, WatchKeys, WatchOptions, WatchSelection, WatchUpdate,
+};
 use crate::protocol::{GroupVersion, Request, WatchPage, WatchSpec};
-use crate::routing::slot_of_prefix;
+use crate::routing::{slot_of_prefix, slot_of_range};
+use crate::status::corering_status::CORERING_ERROR_COMPACTED;
 use crate::{Error, Result};
 
 /// An idle watch learns its progress this often, which keeps its position within the server's log.
@@ -54,6 +58,20 @@ struct FeedPart {
     is_polling: bool,
 }
 
+/// Each group would report a range delete in its own time, and so seem to undo the others' later writes.
+fn end_at_range_delete(page: &mut WatchPage) {
+    let spans_groups = |DeletedRange { keyspace, lower, upper, .. }: DeletedRange| {
+        let upper = upper.map_or(Bound::Unbounded, Bound::Excluded);
+        slot_of_range(&ScanRange { keyspace, lower: Bound::Included(lower), upper, reverse: false }).is_none()
+    };
+    if let Some(at) = page.updates.iter().position(|update| update.deleted_ranges.iter().cloned().any(spans_groups)) {
+        let message = "a range was deleted in several groups, which a watch cannot put in order; read the keys again";
+        (page.progress, page.is_past_splits) = (page.updates[at].event.at, false);
+        page.end = Some(Error::new(CORERING_ERROR_COMPACTED, message));
+        page.updates.truncate(at);
+    }
+}
+
 impl FeedState {
     fn is_ready(&self) -> bool {
         !self.updates.is_empty() || self.end.is_some()
@@ -72,7 +90,10 @@ impl FeedState {
         let is_empty = |update: &WatchUpdate| update.event.changes.is_empty() && update.deleted_ranges.is_empty();
         match (page, self.parts.get_mut(&slot)) {
             _ if self.end.is_some() => {}
-            (Ok(page), Some(part)) if !page.updates.iter().any(is_empty) => {
+            (Ok(mut page), Some(part)) if !page.updates.iter().any(is_empty) => {
+                if self.only_slot.is_none() && part.progress.slots.is_some() {
+                    end_at_range_delete(&mut page);
+                }
                 let is_at_split = part.progress.version.is_none() && page.progress == CommitTs::ZERO;
                 part.progress.version = (!is_at_split).then_some(page.progress);
                 part.kept = page.slots.filter(|_| page.is_past_splits && page.slots != part.progress.slots);
@@ -110,7 +131,8 @@ impl Connection {
         let (channel, object) = (Arc::clone(&self.channel), self.channel.new_id());
         let (spec, state) = (WatchSpec { keyspace, keys, options }, FeedState { only_slot, ..FeedState::default() });
         let feed = Arc::new(Feed { channel, object, spec, state: state.into(), arrived: Condvar::new() });
-        let (mut state, named) = (lock(&feed.state), self.channel.common.versions_named(options.from)?);
+        let (mut state, named) =
+            (lock(&feed.state), options.from.and_then(|from| self.channel.common.versions_named(from)));
         let (mut slot, end) = only_slot.map_or((0, SLOTS), |slot| (slot, slot + 1));
         while slot < end {
             let has_slot = |at: &GroupVersion| at.slots.is_none_or(|slots| slots.contains(slot));

@@ -55,6 +55,7 @@ impl Span {
         if let Some(name) = name {
             check_name(name)?;
             self.change::<()>(name, Step::ClaimName { name }).await?;
+            self.run_in_others::<()>(Step::Identify { id: self.home.tx.id() }).await?;
         }
         if let Some(decision) = self.prepare_others().await? {
             let key = (DecisionRecord::KEYSPACE, Arc::from(&decision.key[..]));

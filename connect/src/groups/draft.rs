@@ -124,9 +124,12 @@ impl PartDraft {
             Command::Step { context, step, .. } => {
                 let part = match &mut self.part {
                     Some(part) => part,
-                    none => none.insert(Part::new(group.client().begin(context.options.clone())?)),
+                    none => {
+                        let mut tx = group.client().begin(context.options.clone())?;
+                        tx.adopt(corering_groups::UNIDENTIFIED, Duration::ZERO);
+                        none.insert(Part::new(tx))
+                    }
                 };
-                part.tx.adopt(context.id, Duration::ZERO);
                 self.publishes_events = context.publishes_events;
                 part.run(&group, &context, Wire::from_wire(step).ok_or_else(Error::malformed)?, executor).await
             }

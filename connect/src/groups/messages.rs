@@ -7,7 +7,6 @@ use crate::service::ServiceOp;
 
 /// Accompanies each step.
 pub struct StepContext {
-    pub id: TransactionId,
     pub options: TransactionOptions,
     /// The latest savepoint that is not released, or zero.
     pub savepoint: u64,
@@ -16,7 +15,7 @@ pub struct StepContext {
     pub publishes_events: bool,
 }
 
-wire_structs!(StepContext { id, options, savepoint, must_validate, publishes_events });
+wire_structs!(StepContext { options, savepoint, must_validate, publishes_events });
 
 message! {
     /// The tags tell these from the daemon's own commands. A group with other `slots` refuses them.
@@ -56,6 +55,8 @@ message! {
         11 => OpenKeyspace { name: &'a [u8], must_be_new: bool, occupied: Vec<Keyspace> },
         12 => DropKeyspace { name: &'a [u8] },
         13 => RevokeRefill { keyspace: Keyspace, key: &'a [u8] },
+        /// Marks a part that an outside coordinator will decide.
+        14 => Identify { id: TransactionId },
     }
 }
 

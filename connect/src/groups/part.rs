@@ -118,6 +118,7 @@ impl Part {
                 encoded(tx.call_durably(group.commands.call(command).ok_or_else(Error::malformed)?)?)
             }
             Step::RevokeRefill { keyspace, key } => encoded(client.revoke_refill(keyspace, key)),
+            Step::Identify { id } => encoded(tx.adopt(id, Duration::ZERO)),
             Step::ClaimName { name } => {
                 // The intent of this delete keeps other transactions from the name.
                 let (keyspace, key) = (DecisionRecord::KEYSPACE, [b"prepared/", name].concat());

@@ -121,7 +121,6 @@ impl Span {
 
     fn context(&self, group: GroupId, validates: bool) -> StepContext {
         StepContext {
-            id: self.home.tx.id(),
             options: self.options.clone(),
             savepoint: self.savepoints.last().copied().filter(|_| group != self.home_group()).unwrap_or(0),
             must_validate: validates && self.pinned_last != Some(group),
@@ -175,7 +174,7 @@ impl Span {
         Ok(reply)
     }
 
-    async fn run_in_others<T: for<'a> Wire<'a>>(&mut self, step: Step<'_>) -> Result<Vec<T>> {
+    pub(super) async fn run_in_others<T: for<'a> Wire<'a>>(&mut self, step: Step<'_>) -> Result<Vec<T>> {
         let groups = Vec::from_iter(self.others.iter().flat_map(|others| others.groups()));
         self.run_in(&groups, step).await.map_err(|error| self.abort(error))
     }

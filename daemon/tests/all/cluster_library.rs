@@ -20,9 +20,10 @@ const MAIN: Keyspace = Keyspace::DEFAULT;
 const COUNTERS: Keyspace = Keyspace(1);
 const PATIENCE: Duration = Duration::from_secs(90);
 
-fn connect(cluster: &Cluster, options: ConnectOptions) -> Connection {
-    let url = format!("corering://127.0.0.1:{}", cluster.port(0));
-    Connection::connect(&url, ConnectOptions { timeout: PATIENCE, ..options }).unwrap()
+fn connect(cluster: &Cluster, login: &str, read_level: ReadLevel) -> Connection {
+    let mut options = ConnectOptions::default();
+    (options.timeout, options.read_level) = (PATIENCE, read_level);
+    Connection::connect(&format!("corering://{login}127.0.0.1:{}", cluster.port(0)), options).unwrap()
 }
 
 fn one_grown_node() -> Cluster {
@@ -93,7 +94,7 @@ fn audit(db: &Connection, _round: i64) {
 #[test]
 fn a_connected_program_loses_and_repeats_nothing_while_the_cluster_grows_splits_and_fails_over() {
     let (mut cluster, is_over, rounds) = (three_nodes(), &AtomicBool::new(false), [0; 4].map(AtomicI64::new));
-    let db = &connect(&cluster, Default::default());
+    let db = &connect(&cluster, "", ReadLevel::Strong);
     let (watch, seen) = (watch_counters(db, None).unwrap(), [0; 4].map(AtomicI64::new));
     let observe = |wait| {
         let Some(update) = watch.wait_update(Some(wait)).unwrap() else { return };
@@ -140,7 +141,7 @@ fn a_connected_program_loses_and_repeats_nothing_while_the_cluster_grows_splits_
         observe(Duration::ZERO);
         seen.iter().all(|seen| seen.load(SeqCst) == total)
     });
-    let follower = connect(&cluster, ConnectOptions { read_level: ReadLevel::Own, ..Default::default() });
+    let follower = connect(&cluster, "", ReadLevel::Own);
     assert_eq!(TAGS.map(|key| number(follower.get(COUNTERS, key.as_bytes()).unwrap())), [total; 4]);
 }
 
@@ -197,10 +198,7 @@ fn interactive_transactions_over_groups_reply_as_a_standalone_server_does() {
 
 fn check_permissions(cluster: &Cluster) {
     Client::connect(cluster.port(0)).ok("ACL SETUSER app on >secret ~a +@all");
-    let db = connect(
-        cluster,
-        ConnectOptions { user: Some("app".into()), password: Some("secret".into()), ..Default::default() },
-    );
+    let db = connect(cluster, "app:secret@", ReadLevel::Strong);
     let (mut batch, tx) = (Batch::default(), db.begin(Default::default()).unwrap());
     tx.get(MAIN, b"a").unwrap();
     batch.push(&incr("a", 1, MAIN)).push(&incr("b", 1, MAIN));
@@ -218,7 +216,7 @@ fn check_permissions(cluster: &Cluster) {
 #[test]
 fn prepared_transactions_snapshots_and_permissions_span_groups() {
     let mut cluster = one_grown_node();
-    let db = connect(&cluster, Default::default());
+    let db = connect(&cluster, "", ReadLevel::Strong);
     check_permissions(&cluster);
     let prepare = |name: &str, keys: &[&str]| {
         let tx = db.begin(Default::default())?;

@@ -19,6 +19,10 @@ from .locks import Lock, Session, lock_name
 from .settings import BytesLike, as_bytes
 
 
+#: A snapshot of several groups has a version below this.
+_GROUP_VERSIONS_END = 1 << 48
+
+
 class Mirror:
     """A local copy of the keys under a prefix, kept current by a watch. `entries` passes through
     every state in order. For one thread.
@@ -33,6 +37,10 @@ class Mirror:
         with self._db.snapshot() as view:
             self._seen = view.version
             self.entries: dict[bytes, bytes] = dict(view.scan(prefix=self._prefix))
+        if self._seen < _GROUP_VERSIONS_END:
+            # Events cannot be compared with that version, but a watch can start from it.
+            with self._watch:
+                self._watch = self._db.watch(prefix=self._prefix, since=self._seen)
 
     def next(self, timeout: Optional[float] = None) -> bool:
         """Waits for the next change and applies it. Returns false on timeout."""
