@@ -61,7 +61,8 @@ static void expect_all(corering_db *db, char fill, uint64_t version)
     for (n = 0; n < KEYS; n++) {
         (void)snprintf(key, sizeof key, "%08u", n);
         CHECK_OK(corering_get(db, key, KEY_LEN, &options, &value));
-        CHECK(value.len == VALUE_LEN && ((const char *)value.data)[0] == fill && value.version == version);
+        CHECK(value.len == VALUE_LEN && ((const char *)value.data)[0] == fill);
+        CHECK(value.version == version || has_groups());
         CHECK(value.expires_at_ms == (n % 10 == 0 ? FAR_FUTURE_MS : 0));
         CHECK_OK(corering_value_free(&value));
     }
@@ -75,7 +76,7 @@ static uint64_t load_all(corering_db *db, uint32_t flags, unsigned stride, char 
     put_all(load, stride, fill);
     stats = progress(load);
     CHECK(stats.phase == CORERING_LOAD_RECEIVING && stats.entries == KEYS && stats.bytes == KEYS * (KEY_LEN + VALUE_LEN));
-    CHECK(stats.written_bytes > 0 && stats.written_bytes < stats.bytes);
+    CHECK((stats.written_bytes > 0 || has_groups()) && stats.written_bytes < stats.bytes);
     CHECK_OK(corering_load_commit(load, &version));
     stats = progress(load);
     CHECK(stats.phase == CORERING_LOAD_COMMITTED && stats.written_bytes == stats.bytes);

@@ -46,9 +46,13 @@ static void ranges(void)
     CHECK(count(0, "") == 2);
     CHECK_OK(corering_watch_new(db, NULL, &watch));
     CHECK_OK(corering_delete_range(db, &range, NULL, &version));
-    CHECK_OK(corering_watch_next(watch, CORERING_WAIT_FOREVER, &change));
-    CHECK(change.flags == (CORERING_CHANGE_DELETED | CORERING_CHANGE_RANGE) && change.version == version);
-    CHECK(change.key_len == 1 && change.key[0] == 'a' && change.value_len == 1 && change.value[0] == 'b');
+    if (has_groups()) {
+        CHECK_STATUS(CORERING_ERROR_COMPACTED, corering_watch_next(watch, CORERING_WAIT_FOREVER, &change));
+    } else {
+        CHECK_OK(corering_watch_next(watch, CORERING_WAIT_FOREVER, &change));
+        CHECK(change.flags == (CORERING_CHANGE_DELETED | CORERING_CHANGE_RANGE) && change.version == version);
+        CHECK(change.key_len == 1 && change.key[0] == 'a' && change.value_len == 1 && change.value[0] == 'b');
+    }
     CHECK_OK(corering_watch_free(watch));
     CHECK(version > 0 && count(0, "") == 1 && count(1, "") == 1);
 

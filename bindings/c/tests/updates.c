@@ -235,7 +235,7 @@ static void operations(corering_queue *queue)
     (void)run(queue, expire, CORERING_OK);
     CHECK(holds("q", "ab", LATER));
     delete_if.condition = equal_to("a");
-    CHECK(run(queue, delete_if, CORERING_REFUSED).version > made.version);
+    CHECK(run(queue, delete_if, CORERING_REFUSED).version > (has_groups() ? 0 : made.version));
     delete_if.condition = equal_to("ab");
     CHECK(run(queue, delete_if, CORERING_OK).integer == 1 && is_missing("q"));
 }

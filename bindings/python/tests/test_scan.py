@@ -77,7 +77,7 @@ def test_a_snapshot_does_not_change(filled: corering.Database) -> None:
         assert len(keys(snapshot.scan())) == 1001
         assert len(list(snapshot.items())) == 1001
         value = snapshot.get_value(b"k001")
-        assert value is not None and value.data == b"v1" and value.version <= snapshot.version
+        assert value is not None and value.data == b"v1" and (value.version <= snapshot.version) == ONE_GROUP
         scan = snapshot.scan(prefix=b"k00")
     assert keys(scan) == [b"k%03d" % n for n in range(10)]
     with pytest.raises(corering.ClosedError):

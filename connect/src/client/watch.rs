@@ -134,20 +134,21 @@ impl Connection {
         let (mut state, named) =
             (lock(&feed.state), options.from.and_then(|from| self.channel.common.versions_named(from)));
         let (mut slot, end) = only_slot.map_or((0, SLOTS), |slot| (slot, slot + 1));
+        let is_ambiguous = only_slot.is_none() && named.is_none() && options.from.is_some();
         while slot < end {
             let has_slot = |at: &GroupVersion| at.slots.is_none_or(|slots| slots.contains(slot));
             let (at, page) = if let Some(named) = &named {
                 let at = named.iter().copied().find(has_slot).ok_or_else(foreign_position)?;
                 (at, feed.poll_from(at, Duration::ZERO).wait()?)
             } else {
-                let page = feed.poll(Some(slot), options.from, false, Duration::ZERO).wait()?;
+                let page = feed.poll(Some(slot), options.from, false, Duration::ZERO).wait();
+                // The handle may have learned of the groups only by this call.
+                let page =
+                    if is_ambiguous && self.channel.common.has_groups() { Err(foreign_position()) } else { page }?;
                 (GroupVersion { slots: page.slots, version: Some(page.progress) }, page)
             };
             let first = state.add_part(at).filter(|_| has_slot(&at)).ok_or_else(Error::malformed)?;
             slot = at.slots.map_or(SLOTS, SlotRange::end);
-            if slot < end && named.is_none() && options.from.is_some() {
-                return Err(foreign_position());
-            }
             state.add(first, Ok(page));
         }
         feed.poll_again(state);

@@ -1,7 +1,7 @@
 //! Dispatches a call in a cluster with several groups.
 //!
 //! Guards: this engine runs only what concerns its own slots (law 18). A call outside a transaction
-//! waits for the intents of commits over groups, and the operations of one key keep their order.
+//! waits for the intents of commits over groups, and the calls of one key or lock keep their order.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -61,7 +61,11 @@ impl Session {
             }
             _ => {}
         }
-        let place = if let Request::Op { op, .. } = &request { Some((op.key.clone(), header.id)) } else { None };
+        let place = match &request {
+            Request::Op { op, .. } => Some((op.key.clone(), header.id)),
+            Request::Lock { name, .. } => Some((name.to_vec(), header.id)),
+            _ => None,
+        };
         let run = async {
             let (mut header, mut request, mut retries) = (header, request, Retries::default());
             loop {
@@ -92,6 +96,14 @@ impl Session {
             Ok(done) => done.map(|()| header.wait_ms.saturating_sub(self.client.clock().monotonic_ms() - started_ms)),
         }?;
         Ok(Header { wait_ms, ..header })
+    }
+
+    /// Waits behind the delayed calls of a key or lock, and delays later ones until `place` is removed.
+    async fn await_turn(&self, place: &(Vec<u8>, u64)) {
+        self.delayed.borrow_mut().insert(place.clone());
+        while self.delayed.borrow().range((place.0.clone(), 0)..place.clone()).next().is_some() {
+            self.executor.sleep(DELAY_POLL).await;
+        }
     }
 
     /// A call that has waited must not start on a connection that is ending.
@@ -130,10 +142,7 @@ impl Session {
             return encoded(self.run_op(header, op, own, options).await?);
         }
         let place = (op.key.clone(), header.id);
-        self.delayed.borrow_mut().insert(place.clone());
-        while self.delayed.borrow().range((op.key.clone(), 0)..place.clone()).next().is_some() {
-            self.executor.sleep(DELAY_POLL).await;
-        }
+        self.await_turn(&place).await;
         group.admit_sessions(options.session).await?;
         let _guarded = Box::pin(self.hold_guards(group, foreign)).await?;
         self.check_serving()?;
@@ -195,7 +204,7 @@ impl Session {
                 }
                 encoded(span.finish(None, Some(header.receipt())).await?)
             }
-            Request::Lock { ref op, .. } => {
+            Request::Lock { name, ref op } => {
                 let session = match op {
                     LockOp::Acquire { acquire } => Some(acquire.session),
                     LockOp::Release { session, .. }
@@ -203,15 +212,26 @@ impl Session {
                     | LockOp::Renew { session, .. } => Some(*session),
                     LockOp::Info { .. } => None,
                 };
+                let place = (name.to_vec(), header.id);
                 let admit = async {
+                    self.await_turn(&place).await;
                     if matches!(op, LockOp::Acquire { .. }) {
                         // A prepared guard keeps its lock from being granted.
                         group.await_resolves(&*self.executor).await;
                     }
                     group.admit_sessions(session).await
                 };
+                let may_wait = header.wait_ms > 0;
                 let header = self.before_wait(header, admit).await?;
-                self.execute_here(header, request).await
+                self.delayed.borrow_mut().remove(&place);
+                // Passes on a cancellation that came before the wait.
+                let cancel = async {
+                    if may_wait && header.wait_ms == 0 {
+                        self.cancel(header.id);
+                    }
+                    std::future::pending().await
+                };
+                futures_lite::future::or(self.execute_here(header, request), cancel).await
             }
             _ if group.leader.group.is_root() => self.attempt_at_root(group, header, request).await,
             Request::Session { .. }
