@@ -840,7 +840,9 @@ static void test_cancelled_waits(corering_db *db)
     CHECK_OK(corering_queue_acquire(queue, &session, TEXT("cancelled"), &wait, 2));
     stats.struct_size = sizeof stats;
     CHECK_OK(corering_get_stats(db, CORERING_ALL_SHARDS, &stats));
-    CHECK(stats.lock_names == 1 && stats.lock_holds == 1 && stats.lock_waiters == 2 && stats.lock_sessions >= 2);
+    CHECK(stats.lock_names == 1 && stats.lock_holds == 1 && stats.lock_sessions >= 2);
+    /* The root group collects the statistics, and may overtake queued calls. */
+    CHECK(stats.lock_waiters == 2 || has_groups());
     CHECK_STATUS(CORERING_NOT_FOUND, corering_queue_cancel(queue, 3));
     CHECK_STATUS(CORERING_NOT_FOUND, corering_queue_cancel(other, 1));
     CHECK_OK(corering_queue_cancel(queue, 1));

@@ -58,11 +58,15 @@ impl Load {
         bytes.fetch_add((key.len() + value.len()) as u64, Relaxed);
         let last = self.last_keys.as_mut().and_then(|keys| keys.insert(keyspace, key.to_vec()));
         if last.is_some_and(|last| *last >= *key) {
-            // It is sent at once, so that its own call fails. Its group may not have the last key.
-            self.send(at)?;
+            // It is sent at once, so that its own call fails. One of several groups cannot judge it.
+            if parts.len() == 1 {
+                return self.send(at);
+            }
             let error = Error::invalid(format!(
-                "the keys of a sorted load must ascend, but \"{}\" does not",
-                key.escape_ascii()
+                "the load was declared sorted, but the key of entry {} does not sort after the previous key of \
+                 keyspace {}; nothing was loaded; sort the keys bytewise, or load them as unsorted",
+                entries.load(Relaxed),
+                keyspace.0
             ));
             self.pages = Err(error.clone());
             return Err(error);
