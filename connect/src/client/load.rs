@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use super::call::Object;
@@ -31,6 +31,7 @@ struct Counted {
     parts: Vec<(Object, u16)>,
     entries: AtomicU64,
     bytes: AtomicU64,
+    is_out_of_order: AtomicBool,
 }
 
 impl Connection {
@@ -42,14 +43,15 @@ impl Connection {
             parts.push((object, end));
         }
         let pages = Ok(vec![Batch::default(); parts.len()]);
-        let monitor = LoadMonitor(Arc::new(Counted { parts, entries: 0.into(), bytes: 0.into() }));
+        let monitor =
+            LoadMonitor(Arc::new(Counted { parts, entries: 0.into(), bytes: 0.into(), is_out_of_order: false.into() }));
         Ok(Load { monitor, pages, last_keys: (order == LoadOrder::Sorted).then(BTreeMap::new) })
     }
 }
 
 impl Load {
     pub fn put(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], expiry: Expiry) -> Result<()> {
-        let Counted { parts, entries, bytes } = &*self.monitor.0;
+        let Counted { parts, entries, bytes, is_out_of_order } = &*self.monitor.0;
         let slot = if parts.len() > 1 { slot_of(key) } else { 0 };
         let at = parts.partition_point(|(_, end)| *end <= slot);
         let page = &mut self.pages.as_mut().map_err(|error| error.clone())?[at];
@@ -69,6 +71,7 @@ impl Load {
                 keyspace.0
             ));
             self.pages = Err(error.clone());
+            is_out_of_order.store(true, Relaxed);
             return Err(error);
         }
         if page.0.len() >= PAGE_BYTES { self.send(at) } else { Ok(()) }
@@ -105,7 +108,7 @@ impl Load {
 
 impl LoadMonitor {
     pub fn progress(&self) -> Result<LoadProgress> {
-        let Counted { parts, entries, bytes } = &*self.0;
+        let Counted { parts, entries, bytes, is_out_of_order } = &*self.0;
         let ask = |(object, _): &(Object, u16)| {
             object.channel.call::<LoadProgress>(&Request::LoadProgress { object: object.id }).wait()
         };
@@ -122,6 +125,9 @@ impl LoadMonitor {
         }
         if progress.phase == LoadPhase::Receiving {
             (progress.entries, progress.bytes) = (entries.load(Relaxed), bytes.load(Relaxed));
+        }
+        if is_out_of_order.load(Relaxed) {
+            progress.phase = LoadPhase::Failed;
         }
         Ok(progress)
     }

@@ -70,7 +70,8 @@ impl Connection {
 
     pub fn pause(&self, number: Option<TxNumber>, attempt: u32) -> Result<Duration> {
         if self.channel.common.has_groups() {
-            return Ok(crate::groups::backoff(attempt));
+            // The engine's bounds, without a call to the root group.
+            return Ok(Duration::from_nanos(random() % (50_000 << attempt.min(7)).min(5_000_000)));
         }
         let pause = self.channel.call(&Request::Pause { number, attempt }).wait().map(Duration::from_nanos)?;
         Ok(pause.min(Duration::from_secs(1)))

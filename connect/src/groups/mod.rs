@@ -108,7 +108,7 @@ impl Retries {
     }
 }
 
-pub(crate) fn backoff(failures: u32) -> Duration {
+fn backoff(failures: u32) -> Duration {
     Duration::from_micros(crate::client::random() % (1000 << failures.min(6)))
 }
 
