@@ -247,6 +247,11 @@ impl Groups {
             Call::RunAhead { id, token, commands } => {
                 Ok(self.run_ahead(leader, drafts, (id, token), commands, &**executor).await.to_wire())
             }
+            Call::PauseFor { owner, step } => {
+                encoded(leader.step_pause(owner, step, self.failover_ns() / 2, &**executor).await)
+            }
+            Call::Settle => self.ask_for_outcomes(leader, drafts, &**executor).await,
+            Call::LockLost(lost) => return leader.client.record_loss(&lost),
             Call::Outcome(id) => encoded(leader.outcome(id).await),
             Call::Capture(attempt) => encoded(leader.capture(attempt).await),
             Call::WriteBackup { attempt, target } => encoded(leader.write_backup(attempt, target)),

@@ -17,6 +17,7 @@ mod cluster_forwarding;
 mod cluster_group_clients;
 mod cluster_groups;
 mod cluster_history;
+mod cluster_library;
 mod cluster_maintenance;
 mod cluster_membership;
 mod cluster_operations;

@@ -6,6 +6,7 @@
 
 pub mod blocking;
 mod interactive;
+pub mod library;
 pub mod participant;
 mod parts;
 mod pieces;
