@@ -285,7 +285,7 @@ message! {
         30 => Begin { options: TransactionOptions, late: Option<LateBegin> },
         31 => Tx { object: u64, op: TxOp<'a> },
         32 => Fate { id: TransactionId },
-        33 => Pause { number: Option<TxNumber>, attempt: u32 },
+        33 => Pause { number: Option<TxNumber>, attempt: u32, slot: Option<u16> },
         34 => Prepared,
         35 => CommitPrepared { name: &'a [u8] },
         36 => RollbackPrepared { name: &'a [u8] },

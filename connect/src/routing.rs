@@ -112,7 +112,7 @@ impl Request<'_> {
             Batch { writes, .. } => decode_writes(writes).map_while(Result::ok).find_map(|write| write.slot()),
             Service { op, .. } => op.slot(),
             Snapshot { slot } | Load { slot, .. } => Some(*slot),
-            Watch { slot, .. } => *slot,
+            Watch { slot, .. } | Pause { slot, .. } => *slot,
             Begin { late, .. } => late.as_ref().map(|late| late.slot),
             Locks { from, .. } => Some(split_lock_cursor(*from).0),
             Ping
@@ -123,7 +123,6 @@ impl Request<'_> {
             | Sync
             | Tx { .. }
             | Fate { .. }
-            | Pause { .. }
             | Prepared
             | CommitPrepared { .. }
             | RollbackPrepared { .. }

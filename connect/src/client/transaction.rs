@@ -69,11 +69,14 @@ impl Connection {
     }
 
     pub fn pause(&self, number: Option<TxNumber>, attempt: u32) -> Result<Duration> {
-        if self.channel.common.has_groups() {
-            // The engine's bounds, without a call to the root group.
-            return Ok(Duration::from_nanos(random() % (50_000 << attempt.min(7)).min(5_000_000)));
-        }
-        let pause = self.channel.call(&Request::Pause { number, attempt }).wait().map(Duration::from_nanos)?;
+        let common = &self.channel.common;
+        // With several groups, the one that coordinated the last attempt knows what it has lost to.
+        let (slot, number) = match number.and_then(|number| common.earlier_attempt(number)) {
+            Some((slot, in_group)) => (Some(slot), Some(in_group)),
+            None if common.has_groups() => (Some(common.own_slot), None),
+            None => (None, number),
+        };
+        let pause = self.channel.call(&Request::Pause { number, attempt, slot }).wait().map(Duration::from_nanos)?;
         Ok(pause.min(Duration::from_secs(1)))
     }
 

@@ -87,7 +87,7 @@ impl Session {
             Request::Prepared => encoded(client.prepared().await?),
             Request::CommitPrepared { name } => encoded(client.commit_prepared(name).await?),
             Request::RollbackPrepared { name } => encoded(client.rollback_prepared(name).await?),
-            Request::Pause { number, attempt } => encoded(client.pause(number, attempt).as_nanos() as u64),
+            Request::Pause { number, attempt, .. } => encoded(client.pause(number, attempt).as_nanos() as u64),
 
             Request::Lock { name, op } => self.run_lock(header, name, op).await,
             Request::Locks { from, at_most, shown_max } => self.list_locks(from, at_most, shown_max).await,
