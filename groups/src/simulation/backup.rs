@@ -125,3 +125,30 @@ fn a_backup_is_one_moment_of_all_groups() {
     for_each_seed(0..3, run);
     finds(Bug::Own(Canary::CountLapsedPause), "not one moment", 0..3, run);
 }
+
+#[test]
+fn the_pause_of_a_snapshot_holds_every_group_and_counts_only_if_it_lasted() {
+    with_cluster(
+        0,
+        3,
+        Link::RELIABLE,
+        |_| (),
+        |cluster| {
+            cluster.split_into(2);
+            cluster.settle();
+            for (owner, time, lasts) in [(1, FAILOVER / 100, true), (2, FAILOVER, false)] {
+                cluster.block_on(async move |cluster| {
+                    let (root, groups) =
+                        (cluster.root_leader().unwrap(), Vec::from_iter(cluster.view().groups.into_keys()));
+                    let held = || cluster.leaders().iter().filter(|(_, leader)| !leader.is_open_to(0)).count();
+                    let capture = async {
+                        cluster.executor.sleep(time).await;
+                        held()
+                    };
+                    assert_eq!(root.pause(owner, &groups, &*cluster.executor, capture).await.ok(), lasts.then_some(2));
+                    assert_eq!(held(), 0);
+                });
+            }
+        },
+    );
+}
