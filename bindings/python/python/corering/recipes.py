@@ -18,7 +18,6 @@ from .errors import CompactedError, Error, LaggedError
 from .locks import Lock, Session, lock_name
 from .settings import BytesLike, as_bytes
 
-
 #: A snapshot of several groups has a version below this.
 _GROUP_VERSIONS_END = 1 << 48
 
