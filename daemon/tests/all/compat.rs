@@ -646,6 +646,7 @@ fn command_info_matches_redis() {
         "hgetdel", "hgetex", "hsetex", "sentinel", "calls",
     ];
     let newer = [
+        "client|order",
         "client|reads",
         "script|show",
         "cluster|start",
