@@ -200,9 +200,15 @@ impl Groups {
             balancer.recent.retain(|(_, at_ns)| is_recent(*at_ns));
             balancer.orders.retain(|(order, at_ns)| {
                 let GroupView { slots, leader, members, .. } = &view.groups[&order.group()];
+                // An order that waits for a lost node would delay the group's repair.
+                let is_up = |node: &NodeId| self.is_reporting(&view, *node);
                 match *order {
-                    Order::Split(ordered) => *slots == ordered && is_recent(*at_ns),
-                    Order::Lead { to, .. } => *leader != Some(to) && is_recent(*at_ns),
+                    Order::Split(ordered) => {
+                        *slots == ordered
+                            && is_recent(*at_ns)
+                            && (members.voters.iter().all(is_up) || layout.next_repair().is_none())
+                    }
+                    Order::Lead { to, .. } => *leader != Some(to) && is_recent(*at_ns) && is_up(&to),
                     Order::Move(Move { from, to, .. }) => {
                         let is_open = from.map_or(!members.contains(to), |from| {
                             members.contains(from) && !members.voters.contains(&to)

@@ -72,11 +72,16 @@ impl Leader {
 
     /// Holds the group for `time_ns`, and returns once it has no prepared transaction.
     pub(crate) async fn hold(&self, owner: u64, time_ns: u64, executor: &dyn Executor) -> CallResult<()> {
-        // Otherwise a coordinator without a quorum would have all keys of this group held again and again.
-        let before = self.client.intents();
-        self.poll(time_ns, executor, || before.list().next().is_none() || planted(Canary::IgnorePrepared)).await?;
+        self.await_earlier_resolves(time_ns, executor).await?;
         self.poll(2 * time_ns, executor, || self.try_hold(owner, time_ns)).await?;
         self.await_resolves(time_ns, executor).await
+    }
+
+    /// Waits for the transactions that are prepared now, and holds nobody back. Without this, one that
+    /// stays undecided would have the group refuse all others again and again.
+    pub(crate) async fn await_earlier_resolves(&self, time_ns: u64, executor: &dyn Executor) -> CallResult<()> {
+        let before = self.client.intents();
+        self.poll(time_ns, executor, || before.list().next().is_none() || planted(Canary::IgnorePrepared)).await
     }
 
     pub(crate) fn release(&self, owner: u64) {

@@ -4,7 +4,7 @@
 //! child has committed an entry, because they may not have created theirs yet (law 20).
 
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use corering_engine::event::Event;
@@ -54,6 +54,7 @@ pub struct Leader {
     /// [`Environment::start_serving`](crate::Environment::start_serving) sets it for a data group.
     pub participant: OnceLock<Box<dyn Participant>>,
     grow: Event,
+    has_logged_blocked_split: AtomicBool,
 }
 
 /// Why a leader closes its engine.
@@ -69,6 +70,7 @@ impl Leader {
         let (calls, guests, barrier, gate, coordinator, participant, grow) = Default::default();
         Leader {
             group: local.group,
+            has_logged_blocked_split: AtomicBool::new(false),
             term,
             client: engine.client(),
             key_waits: OnceLock::new(),
@@ -172,6 +174,18 @@ impl Groups {
             && are_all_caught_up().await
     }
 
+    /// Returns false, and logs why, if a prepared transaction keeps the group from splitting.
+    async fn await_decisions(&self, leader: &Leader, executor: &dyn Executor) -> bool {
+        let are_decided = leader.await_earlier_resolves(self.failover_ns(), executor).await.is_ok();
+        if !are_decided && !leader.has_logged_blocked_split.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                "group {} cannot split until its prepared transactions are committed or rolled back",
+                leader.group
+            );
+        }
+        are_decided
+    }
+
     async fn await_growth(&self, leader: &Leader, executor: &dyn Executor) -> Resignation {
         loop {
             leader.grow.wait().await;
@@ -200,6 +214,7 @@ impl Groups {
             let (status, order) = (leader.raft.status(), self.order_for(leader.group));
             if let Some(Order::Split(slots)) = order
                 && let Some(halves) = slots.halves().filter(|_| leader.client.slots() == Some(slots))
+                && self.await_decisions(leader, executor).await
                 && self.prepare_split(leader, executor).await
             {
                 leader.gate.refuses_prepares.store(true, Ordering::SeqCst);

@@ -35,7 +35,7 @@ pub(super) fn remove(node: &Node, name: &str) -> Result<(), String> {
     if id == status.id {
         return Err("that node is the leader: transfer leadership first (`corering cluster lead`)".to_owned());
     }
-    super::groups::commands::check_removal(node, members::find(&status, name)?.node)?;
+    super::groups::commands::check_removal(node, members::find(&status, name)?)?;
     let (_, caught_up) =
         members::await_caught_up(node).map_err(|(Refusal::Wait(reason) | Refusal::Refused(reason))| reason)?;
     members::change_members(&*node.group, |status| {

@@ -214,6 +214,28 @@ fn check_permissions(cluster: &Cluster) {
 }
 
 #[test]
+fn a_split_waits_for_a_prepared_transaction_and_says_so_while_others_commit() {
+    let cluster = one_grown_node();
+    let mut client = Client::connect(cluster.port(0));
+    let id = client.text("TX.BEGIN");
+    expect(&mut client, &format!("TX.SET {id} b 1 => OK\nTX.PREPARE {id} held => OK"));
+    let port = cluster.port(0).to_string();
+    let split = std::thread::spawn(move || crate::common::corering(&["cluster", "split", "0", "--port", &port]));
+    let mut count = 0;
+    crate::common::until("the log names the cause", || {
+        // Unlike EXEC, this is not repeated after a refused prepare.
+        let id = client.text("TX.BEGIN");
+        count += 1;
+        client.ok(&format!("TX.SET {id} {{b}}{count} 1"));
+        client.integer(&format!("TX.COMMIT {id}"));
+        cluster.logs().contains("group 0 cannot split until its prepared transactions")
+    });
+    client.integer("TX.COMMITPREPARED held");
+    assert!(split.join().unwrap().status.success());
+    expect(&mut client, "GET b => 1");
+}
+
+#[test]
 fn prepared_transactions_snapshots_and_permissions_span_groups() {
     let mut cluster = one_grown_node();
     let db = connect(&cluster, "", ReadLevel::Strong);

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use corering_engine::backup::ClusterBackupOptions;
-use corering_engine::raft::RaftGroup as _;
+use corering_engine::raft::{Member, RaftGroup as _};
 use corering_engine::runtime::peers::NodeId;
 use corering_groups::placement::NodeState;
 use corering_groups::report::{Membership, Order};
@@ -28,7 +28,10 @@ pub(crate) fn run(node: &Node, command: &Value) -> Option<Result<String, Refusal
     let groups = &node.groups;
     Some(match command["do"].as_str()? {
         "grow" => check_backups(node, command).and_then(|()| grow(groups)),
-        "split" | "balance" | "backup" if !groups.is_grown() => {
+        "backup" if !groups.is_grown() => {
+            Err(Refusal::Refused("the cluster has one group: use `corering backup` on any node".to_owned()))
+        }
+        "split" | "balance" if !groups.is_grown() => {
             Err(Refusal::Refused("the cluster has one group: see `corering cluster grow`".to_owned()))
         }
         "split" => split(groups, command["slots"].as_str()?),
@@ -197,12 +200,14 @@ pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
 }
 
 /// A removed node can no longer talk to the others, so its replicas would be lost.
-pub(crate) fn check_removal(node: &Node, leaving: NodeId) -> Result<(), String> {
+pub(crate) fn check_removal(node: &Node, member: &Member) -> Result<(), String> {
     if !node.groups.is_grown() {
         return Ok(());
     }
-    let view = node.groups.view();
-    if view.replica_count(leaving) > 0 && node.groups.is_reporting(&view, leaving) {
+    let (view, leaving) = (node.groups.view(), member.node);
+    // A node that has just died cannot be drained, although its last report still counts.
+    let is_heard = node.group.last_heard().iter().any(|(id, silence)| *id == member.id && *silence < node.failover);
+    if view.replica_count(leaving) > 0 && is_heard && node.groups.is_reporting(&view, leaving) {
         return Err(format!("node {leaving} {HOLDS_REPLICAS}"));
     }
     if !view.slot_map().is_complete() || view.groups.values().any(|group| group.members.voters.is_empty()) {
