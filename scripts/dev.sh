@@ -45,7 +45,7 @@ t() {
 quick() {
     local skips packages
     mapfile -t skips < <(sed -n 's/^[a-z].*/--skip\n&/p' scripts/slow-tests.txt)
-    packages=$(for manifest in {engine,daemon}/{,*/}Cargo.toml {connect,ffi}/Cargo.toml; do package_of "$manifest"; done | xargs)
+    packages=$(for manifest in {engine,daemon}/{,*/}Cargo.toml {groups,connect,ffi}/Cargo.toml; do package_of "$manifest"; done | xargs)
     bash scripts/cargo.sh test "$packages" --tests -- "${skips[@]}"
 }
 

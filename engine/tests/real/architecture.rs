@@ -194,8 +194,9 @@ fn sources_in(folder: &str) -> Vec<Source> {
 fn crates() -> Vec<String> {
     let manifest = read("Cargo.toml");
     let members = manifest.split_once("members = [").unwrap().1.split_once(']').unwrap().0;
-    let is_product =
-        |folder: &&str| ["engine", "connect", "daemon", "ffi", "bindings"].iter().any(|top| folder.starts_with(top));
+    let is_product = |folder: &&str| {
+        ["engine", "groups", "connect", "daemon", "ffi", "bindings"].iter().any(|top| folder.starts_with(top))
+    };
     members.split('"').skip(1).step_by(2).filter(is_product).map(str::to_owned).collect()
 }
 
