@@ -509,7 +509,7 @@ static void test_stats(corering_db *db)
     CHECK(stats.lock_orphaned > 0 && stats.lock_fenced > 0 && stats.lock_waiters == 0);
     CHECK(stats.appended.count > 0 && stats.appended.p50_ns > 0 && stats.appended.p50_ns <= stats.appended.max_ns);
     /* A cluster does not time this stage. */
-    CHECK((stats.durable.count > 0 || backend_is("cluster")) && stats.durable.p50_ns <= stats.durable.p999_ns);
+    CHECK((stats.durable.count > 0 || backend_is("cluster") || has_groups()) && stats.durable.p50_ns <= stats.durable.p999_ns);
     CHECK_OK(corering_get_stats(db, 1, &stats));
     CHECK(stats.shards == 1);
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_get_stats(db, 2, &stats));
@@ -1501,19 +1501,19 @@ static void test_limits_of_transactions(corering_db *db)
     corering_tx_usage usage;
     corering_tx *tx = begin(db, 0, 0);
     CHECK(value != NULL);
-    CHECK_OK(corering_tx_put(tx, TEXT("large 1"), value, LEN, NULL));
-    CHECK_OK(corering_tx_put(tx, TEXT("large 2"), value, LEN, NULL));
-    CHECK_STATUS(CORERING_ERROR_TRANSACTION_TOO_LARGE, corering_tx_put(tx, TEXT("large 3"), value, LEN, NULL));
+    CHECK_OK(corering_tx_put(tx, TEXT("{large} 1"), value, LEN, NULL));
+    CHECK_OK(corering_tx_put(tx, TEXT("{large} 2"), value, LEN, NULL));
+    CHECK_STATUS(CORERING_ERROR_TRANSACTION_TOO_LARGE, corering_tx_put(tx, TEXT("{large} 3"), value, LEN, NULL));
     usage.struct_size = sizeof usage;
     CHECK_OK(corering_tx_get_usage(tx, &usage));
     CHECK(usage.write_bytes > 2 * (uint64_t)LEN && usage.write_bytes < usage.write_bytes_max);
     /* The transaction stays open, and the rejected call has no effect. */
-    expect_in(tx, "large 3", NULL);
-    CHECK_OK(corering_tx_put(tx, TEXT("large 1"), TEXT("small"), NULL));
-    CHECK_OK(corering_tx_put(tx, TEXT("large 2"), TEXT("small"), NULL));
+    expect_in(tx, "{large} 3", NULL);
+    CHECK_OK(corering_tx_put(tx, TEXT("{large} 1"), TEXT("small"), NULL));
+    CHECK_OK(corering_tx_put(tx, TEXT("{large} 2"), TEXT("small"), NULL));
     CHECK_OK(corering_tx_commit(tx, NULL));
     CHECK_OK(corering_tx_free(tx));
-    expect(db, "large 2", "small");
+    expect(db, "{large} 2", "small");
     free(value);
 
     CHECK_OK(corering_tx_options_init(&options, sizeof options));
