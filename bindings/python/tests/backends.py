@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import random
 import shutil
@@ -33,11 +34,15 @@ def until(find: Callable[[], Optional[T]]) -> T:
     raise AssertionError("the condition never held")
 
 
+# Drawn without repetition, because a port is not bound until its server starts.
+_PORTS = itertools.cycle(random.SystemRandom().sample(range(30_000, 32_700), 2700))
+
+
 def free_port() -> int:
     """A port below the ephemeral range, which no connection takes while its node is down."""
     while True:
         with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port := random.SystemRandom().randrange(30_000, 32_700)))
+            probe.bind(("127.0.0.1", port := next(_PORTS)))
             return port
 
 
@@ -50,22 +55,25 @@ class Server:
         self.path, self.host, self.port = path, host, free_port()
         self.address = f"{host}:{self.port}"
         self.url = f"corering://{self.address}"
-        own = ["--dir", path, "--bind", host, "--port", self.port, "--cluster-port", free_port()]
+        self._port_file = path.with_suffix(".port")
+        own = ["--dir", path, "--bind", host, "--port", self.port, "--cluster-port", free_port(), "--port-file", self._port_file]
         self._command = [*wrapper, os.environ["CORERING_TEST_SERVER"], "serve", *map(str, [*own, *_SMALL, *flags])]
         self.start()
 
     def start(self) -> None:
         # The kernel may close the listener of a killed server a moment after the process has gone.
         until(lambda: not self._accepts())
+        self._port_file.unlink(missing_ok=True)
         log = self.path.with_suffix(".log")
         with log.open("a") as out:
             self.process = subprocess.Popen(self._command, stdout=out, stderr=out)
 
-        def listens() -> bool:
+        def is_ready() -> bool:
             assert self.process.poll() is None, log.read_text()
-            return self._accepts()
+            # The port accepts connections before the other sockets exist.
+            return self._port_file.exists()
 
-        until(listens)
+        until(is_ready)
 
     def _accepts(self) -> bool:
         with socket.socket() as probe:
