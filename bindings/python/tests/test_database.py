@@ -105,9 +105,10 @@ def test_incr(db: corering.Database) -> None:
 
 
 def test_time_to_live(db: corering.Database) -> None:
-    db.put(b"short", b"v", ttl=0.05)
     db.put(b"span", b"v", ttl=datetime.timedelta(hours=1))
-    assert db[b"short"] == b"v"
+    earliest_expiry = time.time() + 0.049
+    db.put(b"short", b"v", ttl=0.05)
+    assert db.get(b"short") == b"v" or time.time() >= earliest_expiry
     later = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=1)
     db.put(b"dated", b"v", expires_at=later)
     value = db.get_value(b"dated")
