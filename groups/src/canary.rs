@@ -10,6 +10,10 @@ pub enum Canary {
     EndGuestsOnSilence,
     /// Law 27: a capture counts although its pause has timed out.
     CountLapsedPause,
+    /// Law 27: a request for a snapshot shares the pause that was running when it arrived.
+    ShareEarlierCapture,
+    /// A pause that has delayed requests is followed by the next at once.
+    PauseWithoutGap,
     /// Laws 18 and 27: splits and backups do not wait until the prepared transactions are resolved.
     IgnorePrepared,
     /// Law 23: a transaction without a decision counts as aborted while it is still running.

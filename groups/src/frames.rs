@@ -101,6 +101,16 @@ pub enum Call {
         owner: u64,
         step: crate::pause::PauseStep,
     },
+    /// To the root group.
+    SnapshotAll {
+        is_exact: bool,
+    },
+    /// During a pause: take so many snapshots of each kind.
+    CaptureSnapshots {
+        slots: corering_engine::slots::SlotRange,
+        exact: u32,
+        views: u32,
+    },
     /// Ask for the outcomes of all prepared transactions.
     Settle,
     /// To the root group, for the lock's session.
@@ -138,6 +148,7 @@ wire_enums! {
         60 => RemoveEarlierBackups(target), 61 => Maintain { id, task }, 62 => Describe(request),
         7 => Txn { id, step }, 8 => Outcome(id), 9 => RunAhead { id, token, commands },
         20 => PauseFor { owner, step }, 21 => Settle, 22 => LockLost(lost),
+        23 => SnapshotAll { is_exact }, 24 => CaptureSnapshots { slots, exact, views },
     }
     StreamEvent { 0 => Chunk { number, bytes }, 1 => Taken(count), 2 => Closed }
     TxnStep {

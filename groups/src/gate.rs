@@ -24,7 +24,10 @@ pub(crate) struct Gate {
     /// A split is coming. A prepare counts itself before it reads this.
     pub refuses_prepares: AtomicBool,
     pub prepares_in_flight: AtomicUsize,
+    /// Something has waited or was refused since the latest announcement.
+    pub has_delayed: AtomicBool,
     pub announcement: crate::pause::Announcement,
+    pub snapshots: crate::snapshots::Snapshots,
 }
 
 impl Leader {
@@ -42,12 +45,20 @@ impl Leader {
     }
 
     pub(crate) fn is_open_to(&self, owner: u64) -> bool {
-        !self.is_held() || self.is_held_by(owner)
+        self.record_admission(!self.is_held() || self.is_held_by(owner))
+    }
+
+    pub(crate) fn record_admission(&self, is_admitted: bool) -> bool {
+        if !is_admitted {
+            self.gate.has_delayed.store(true, SeqCst);
+        }
+        is_admitted
     }
 
     pub(crate) async fn await_open(&self, owner: u64, executor: &dyn Executor) {
         while !self.is_open_to(owner) {
-            executor.sleep(POLL_INTERVAL).await;
+            // Boxed, so that the future of each request stays small.
+            Box::pin(self.await_release(executor)).await;
         }
     }
 
@@ -67,7 +78,7 @@ impl Leader {
             *current = owner;
             self.gate.until_ns.store(self.now_ns() + time_ns, SeqCst);
         }
-        *current == owner
+        self.record_admission(*current == owner)
     }
 
     /// Holds the group for `time_ns`, and returns once it has no prepared transaction.

@@ -30,6 +30,7 @@ use crate::maintenance::Maintenance;
 use crate::members::{Step, next_step, without_strays};
 use crate::participant::{Drafts, Participant};
 use crate::report::Order;
+use crate::snapshots::SnapshotRequest;
 use crate::tasks::run_each;
 use crate::{CallError, GroupId, Groups, LocalReplica};
 
@@ -131,7 +132,7 @@ impl Groups {
         });
         let orders = async {
             let resignation = if leader.group.is_root() {
-                self.await_growth(leader, &**executor).await
+                or(self.await_growth(leader, &**executor), self.serve_snapshot_requests(leader, &**executor)).await
             } else {
                 self.follow_orders(leader, &**executor).await
             };
@@ -205,6 +206,7 @@ impl Groups {
             let recent = leader.raft.status().commit_index;
             executor.sleep(self.tick()).await;
             leader.drop_abandoned_capture(self.failover_ns());
+            leader.drop_abandoned_snapshots();
             if !self.may_change_members(leader.client.slots())
                 || leader.raft.is_changing_members()
                 || leader.is_backing_up()
@@ -262,8 +264,12 @@ impl Groups {
             Call::RunAhead { id, token, commands } => {
                 Ok(self.run_ahead(leader, drafts, (id, token), commands, &**executor).await.to_wire())
             }
-            Call::PauseFor { owner, step } => {
-                encoded(leader.step_pause(owner, step, self.failover_ns() / 2, &**executor).await)
+            Call::PauseFor { owner, step } => leader.step_pause(owner, step, self.failover_ns() / 2, &**executor).await,
+            Call::SnapshotAll { is_exact } => {
+                return leader.gate.snapshots.requests.send(SnapshotRequest { from, id, is_exact });
+            }
+            Call::CaptureSnapshots { slots, exact, views } => {
+                encoded(self.capture_snapshots(leader, slots, exact, views).await)
             }
             Call::Settle => self.ask_for_outcomes(leader, drafts, &**executor).await,
             Call::LockLost(lost) => return leader.client.record_loss(&lost),

@@ -33,6 +33,7 @@ mod run_ahead;
 #[cfg(test)]
 mod simulation;
 mod slot_map;
+mod snapshots;
 mod stream;
 mod tasks;
 mod view;

@@ -1,24 +1,31 @@
 //! Pauses all groups, so that each can take its part of one snapshot (docs/internals/remote-calls.md).
 //!
 //! Guards: a pause counts only if every group was held from before the first snapshot until after its
-//! own (law 27). Every step ends by itself. Pauses take at most half of the time.
+//! own (law 27). Every step ends by itself. Pauses that delay anybody take at most a tenth of the time.
 //! Leaves to the engine: a snapshot refuses the keys that are prepared for outside coordinators.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use corering_engine::pending::{Completer, pending};
 use corering_engine::prepared::PreparedInfo;
 use corering_engine::runtime::Executor;
+use corering_engine::wire::Wire;
 use corering_engine::{TransactionId, wire_enums};
 use parking_lot::Mutex;
 
+use crate::canary::{Canary, planted};
 use crate::frames::Call;
 use crate::gate::POLL_INTERVAL;
-use crate::tasks::join_all;
+use crate::tasks::{join_all, timeout};
 use crate::{CallError, CallResult, GroupId, Groups, Leader};
 
 /// The id in the record of an interactive transaction's part, unless an outside coordinator decides it.
 pub const UNIDENTIFIED: TransactionId = TransactionId(0);
+
+/// A pause that has delayed anybody is followed by a gap of this many times its length.
+const GAP_FACTOR: u64 = 9;
 
 /// Whether it is worth waiting for.
 fn is_decided_by_group(prepared: &PreparedInfo) -> bool {
@@ -32,7 +39,7 @@ pub enum PauseStep {
     Announce,
     /// Admit no request, prepare or decision. The reply names the hold.
     Hold,
-    /// Fails unless this hold has lasted.
+    /// The reply says whether this hold has lasted, and how long the pause was if it has delayed anybody.
     Resume(u64),
 }
 
@@ -48,9 +55,10 @@ struct AnnouncementState {
     owner: u64,
     since_ns: u64,
     until_ns: u64,
-    /// The root group accepts no other announcement before this time, so pauses take turns.
+    /// At the root group: the end of the gap.
     next_ns: u64,
     commits: usize,
+    waiters: Vec<Completer<()>>,
 }
 
 /// Delays pauses until it is dropped.
@@ -69,10 +77,34 @@ impl Leader {
             let mut state = self.gate.announcement.0.lock();
             (self.now_ns() >= state.until_ns).then(|| state.commits += 1)
         };
-        while try_start().is_none() {
-            executor.sleep(POLL_INTERVAL).await;
+        while !self.record_admission(try_start().is_some()) {
+            self.await_resume(executor).await;
         }
         RunningCommit(Arc::clone(self))
+    }
+
+    /// Waits until the group may be open again. A pause is often shorter than the interval of a poll.
+    pub(crate) async fn await_release(&self, executor: &dyn Executor) {
+        let owner = self.gate.announcement.0.lock().owner;
+        if self.is_held_by(owner) { self.await_resume(executor).await } else { executor.sleep(POLL_INTERVAL).await }
+    }
+
+    async fn await_resume(&self, executor: &dyn Executor) {
+        let (completer, resumed) = pending(None);
+        let left_ns = {
+            let mut state = self.gate.announcement.0.lock();
+            state.waiters.push(completer);
+            state.until_ns.saturating_sub(self.now_ns())
+        };
+        timeout(executor, Duration::from_nanos(left_ns).max(POLL_INTERVAL), resumed).await;
+    }
+
+    /// At the root group: waits for the end of the gap after this node's last pause.
+    pub(crate) async fn await_next_pause(&self, executor: &dyn Executor) {
+        let left_ns = self.gate.announcement.0.lock().next_ns.saturating_sub(self.now_ns());
+        if left_ns > 0 && !planted(Canary::PauseWithoutGap) {
+            executor.sleep(Duration::from_nanos(left_ns)).await;
+        }
     }
 
     /// Waits for the transactions that are prepared now for another group, while they are younger
@@ -91,67 +123,73 @@ impl Leader {
         step: PauseStep,
         time_ns: u64,
         executor: &dyn Executor,
-    ) -> CallResult<u64> {
+    ) -> CallResult {
         let state = &self.gate.announcement.0;
         match step {
             PauseStep::Announce => {
-                let announce = || {
+                {
                     let (mut state, now_ns) = (state.lock(), self.now_ns());
-                    let (is_free, until_ns) = (!self.group.is_root() || now_ns >= state.next_ns, now_ns + time_ns);
-                    if is_free {
-                        *state = AnnouncementState { owner, since_ns: now_ns, until_ns, next_ns: until_ns, ..*state };
-                    }
-                    is_free
-                };
-                self.poll(4 * time_ns, executor, announce).await?;
+                    (state.owner, state.since_ns, state.until_ns) = (owner, now_ns, now_ns + time_ns);
+                    self.gate.has_delayed.store(false, SeqCst);
+                }
                 let _ = self.poll(time_ns / 2, executor, || state.lock().commits == 0).await;
-                Ok(0)
+                Ok(Vec::new())
             }
             PauseStep::Hold => {
                 self.try_hold(owner, time_ns);
                 let hold = self.hold_of(owner).ok_or(CallError::Conflict)?;
                 let is_settled = || !self.is_preparing() && !self.client.intents().blocking().any(is_decided_by_group);
                 self.poll(time_ns, executor, is_settled).await?;
-                Ok(hold)
+                Ok(hold.to_wire())
             }
             PauseStep::Resume(hold) => {
-                let (has_lasted, mut state, now_ns) = (self.hold_of(owner) == Some(hold), state.lock(), self.now_ns());
+                let (has_lasted, mut cost_ns) = (self.hold_of(owner) == Some(hold), 0);
                 self.release(owner);
+                let mut state = state.lock();
                 if state.owner == owner {
-                    (state.until_ns, state.next_ns) = (0, now_ns + (now_ns - state.since_ns).min(time_ns));
+                    if self.gate.has_delayed.load(SeqCst) {
+                        cost_ns = (self.now_ns() - state.since_ns).min(time_ns);
+                    }
+                    state.until_ns = 0;
+                    state.waiters.drain(..).for_each(|waiter| waiter.complete(Ok(())));
                 }
-                has_lasted.then_some(hold).ok_or(CallError::Conflict)
+                Ok((has_lasted, cost_ns).to_wire())
             }
         }
     }
 }
 
 impl Groups {
-    /// Runs `capture` while these groups serve only the transaction with the number `owner`.
-    pub async fn pause<T>(
+    /// Runs `capture` while these groups are held for `owner`. Fails if another owner holds one.
+    pub(crate) async fn pause<T>(
         &self,
         owner: u64,
         groups: &[GroupId],
         executor: &dyn Executor,
         capture: impl Future<Output = T>,
     ) -> CallResult<T> {
-        let call = |group, step| self.call::<u64>(executor, group, Call::PauseFor { owner, step });
-        let call_all = async |step: PauseStep| -> CallResult<Vec<u64>> {
-            join_all(groups.iter().map(|group| call(*group, step.clone()))).await.into_iter().collect()
-        };
         if groups.iter().any(|group| self.leader_of(*group).is_none()) {
             return Err(CallError::Unavailable);
         }
-        call(GroupId::ROOT, PauseStep::Announce).await?;
-        let mut holds = vec![0; groups.len()];
+        // The root group has no keys, but it coordinates commits.
+        let (all, step) = (groups.iter().copied().chain([GroupId::ROOT]), |step| Call::PauseFor { owner, step });
+        let mut holds = Vec::new();
         let captured = async {
-            call_all(PauseStep::Announce).await?;
-            holds = call_all(PauseStep::Hold).await?;
+            let announced = all.clone().map(|group| self.call::<()>(executor, group, step(PauseStep::Announce)));
+            join_all(announced).await.into_iter().collect::<CallResult<()>>()?;
+            let held = groups.iter().map(|group| self.call::<u64>(executor, *group, step(PauseStep::Hold)));
+            holds = join_all(held).await.into_iter().collect::<CallResult<_>>()?;
             Ok(capture.await)
         };
         let captured: CallResult<T> = captured.await;
-        let held = groups.iter().copied().zip(holds).chain([(GroupId::ROOT, 0)]);
-        let resumed = join_all(held.map(|(group, hold)| call(group, PauseStep::Resume(hold)))).await;
-        captured.and_then(|value| resumed.into_iter().take(groups.len()).find_map(Result::err).map_or(Ok(value), Err))
+        holds.resize(groups.len() + 1, 0);
+        let resume = |(group, hold)| self.call::<(bool, u64)>(executor, group, step(PauseStep::Resume(hold)));
+        let resumed = join_all(all.zip(holds).map(resume)).await;
+        if let Some(root) = self.root.leader() {
+            let cost_ns = resumed.iter().flatten().map(|(_, cost_ns)| *cost_ns).max().unwrap_or(0);
+            root.gate.announcement.0.lock().next_ns = root.now_ns() + GAP_FACTOR * cost_ns;
+        }
+        let mut held = resumed.into_iter().take(groups.len());
+        held.try_fold(captured?, |value, resumed| resumed?.0.then_some(value).ok_or(CallError::Conflict))
     }
 }

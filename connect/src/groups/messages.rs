@@ -38,8 +38,8 @@ impl Command<'_> {
 message! {
     /// A step of one group's part of a transaction.
     pub enum Step<'a> {
-        /// Takes the snapshot. An exact one has just the commits up to its version.
-        0 => Pin { is_exact: bool },
+        /// Takes a snapshot of its own.
+        0 => Pin,
         1 => Validate,
         /// Returns the values of the first keys, as many as fill a page.
         2 => Get { keyspace: Keyspace, keys: Vec<&'a [u8]> },
@@ -57,6 +57,8 @@ message! {
         13 => RevokeRefill { keyspace: Keyspace, key: &'a [u8] },
         /// Marks a part that an outside coordinator will decide.
         14 => Identify { id: TransactionId },
+        /// Takes its part of a snapshot of all groups, and returns the version.
+        15 => TakeSnapshot { token: u64, is_exact: bool },
     }
 }
 

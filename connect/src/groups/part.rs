@@ -46,7 +46,7 @@ impl Part {
         step: Step<'_>,
         executor: &dyn Executor,
     ) -> Encoded {
-        if !std::mem::replace(&mut self.has_run, true) {
+        if !std::mem::replace(&mut self.has_run, true) && !matches!(step, Step::TakeSnapshot { .. }) {
             group.await_resolves(executor).await;
         }
         self.tx.check_open()?;
@@ -80,8 +80,10 @@ impl Part {
             client.in_order().await?;
         }
         match step {
-            Step::Pin { is_exact: true } => encoded(tx.pin(Some(client.snapshot_async().await?)).version()),
-            Step::Pin { is_exact: false } => encoded(tx.pin(None).version()),
+            Step::Pin => encoded(drop(tx.pin(None))),
+            Step::TakeSnapshot { token, is_exact } => {
+                encoded(tx.pin(Some(group.leader.take_snapshot(token, is_exact)?)).version())
+            }
             Step::Validate => encoded(tx.validate_reads().await?),
             Step::Get { keyspace, keys } => {
                 // Also if it reads only its own writes, because the coordinator now counts it as pinned.

@@ -1,19 +1,18 @@
 //! The reads of a transaction over groups.
 //!
-//! Guards: all of them show the state of one moment. A read-only transaction pauses all groups for
-//! its snapshots. For another, the moment is when the last of its groups took its snapshot: all
+//! Guards: all of them show the state of one moment. A read-only transaction uses a snapshot of
+//! all groups. For another, the moment is when the last of its groups took its snapshot: all
 //! earlier reads are validated then, and each later read when it happens.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
-use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use corering_groups::GroupId;
 
 use super::part::ROWS_PER_STEP;
 use super::{Retries, Span, Step, decode};
+use crate::engine::slots::{SlotRange, slot_of};
 use crate::engine::wire::Wire;
 use crate::engine::{Estimate, Keyspace, ScanRange, Value};
 use crate::protocol::{CursorOptions, GroupVersion, PAGE_BYTES, TxOp, Versions};
@@ -22,12 +21,20 @@ use crate::server::session::{RESULT_BYTES_MAX, too_large};
 use crate::{Error, Result};
 
 impl Span {
-    /// Takes a snapshot of all groups. See [`Step::Pin`].
+    /// Takes a snapshot of all groups. An exact one has just the commits up to its versions.
     pub async fn pin_all(&mut self, is_exact: bool) -> Result<Versions> {
         self.check_open()?;
         let mut retries = Retries::default();
         loop {
-            let error = match self.try_pin_all(is_exact).await {
+            let tokens = match self.group.groups.snapshot_all(is_exact, &*self.executor).await {
+                Ok(tokens) => tokens,
+                Err(error) => {
+                    let waited = retries.after(error.into(), &self.group, &*self.executor).await;
+                    waited.map_err(|error| self.abort(error))?;
+                    continue;
+                }
+            };
+            let error = match self.take_snapshots(tokens, is_exact).await {
                 Ok(versions) => return Ok(versions),
                 Err(error) => self.abort(error),
             };
@@ -41,23 +48,21 @@ impl Span {
         }
     }
 
-    async fn try_pin_all(&mut self, is_exact: bool) -> Result<Versions> {
-        let (all, owner) = (self.groups_of(None).await?, self.others().number());
-        let (groups, executor) = (Arc::clone(&self.group.groups), Rc::clone(&self.executor));
-        let versions = groups.pause(owner, &all, &*executor, self.run_in(&all, Step::Pin { is_exact })).await??;
-        self.pinned.extend(&all);
-        Ok(self
-            .ranges
-            .iter()
-            .zip(versions)
-            .map(|(slots, at)| GroupVersion { slots: Some(*slots), version: Some(at) })
-            .collect())
+    async fn take_snapshots(&mut self, tokens: Vec<(SlotRange, u64)>, is_exact: bool) -> Result<Versions> {
+        self.ranges = tokens.iter().map(|(slots, _)| *slots).collect();
+        let step = |(slots, token)| (GroupId::of(slots), Step::TakeSnapshot { token, is_exact }.to_wire());
+        let replies = self.exchange(&Vec::from_iter(tokens.into_iter().map(step)), false).await?;
+        self.pinned.extend(self.ranges.iter().copied().map(GroupId::of));
+        let replies = self.ranges.iter().zip(replies);
+        replies
+            .map(|(slots, reply)| Ok(GroupVersion { slots: Some(*slots), version: Some(decode(&reply?)?) }))
+            .collect()
     }
 
     pub(super) async fn pin(&mut self, groups: &[GroupId]) -> Result<()> {
         let new = groups.iter().filter(|group| !self.pinned.contains(group));
-        let steps = Vec::from_iter(new.map(|group| (*group, Step::Pin { is_exact: false }.to_wire())));
-        self.read::<u64>(&steps).await.map(drop)
+        let steps = Vec::from_iter(new.map(|group| (*group, Step::Pin.to_wire())));
+        self.read::<()>(&steps).await.map(drop)
     }
 
     /// Like [`Span::groups_of`]. The snapshot comes first, because its retries may change the map.
@@ -87,9 +92,7 @@ impl Span {
     pub async fn multi_get(&mut self, keyspace: Keyspace, keys: &[&[u8]]) -> Result<Vec<Option<Value>>> {
         let (mut left, mut values, mut bytes) = (BTreeMap::<_, VecDeque<usize>>::new(), vec![None; keys.len()], 0);
         for (at, key) in keys.iter().enumerate() {
-            left.entry(self.groups_to_read(Some(crate::engine::slots::slot_of(key))).await?[0])
-                .or_default()
-                .push_back(at);
+            left.entry(self.groups_to_read(Some(slot_of(key))).await?[0]).or_default().push_back(at);
         }
         let page_len = (PAGE_BYTES / keys.iter().fold(1, |len, key| key.len().max(len))).clamp(1, ROWS_PER_STEP);
         while !left.is_empty() {

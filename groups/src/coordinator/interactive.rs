@@ -38,11 +38,6 @@ impl OutsideDecision {
 }
 
 impl Transaction {
-    /// Names it as the owner of a [pause](Groups::pause).
-    pub fn number(&self) -> u64 {
-        self.id.number
-    }
-
     /// After the prepare: returns a group's [`Draft::report`](crate::Draft::report).
     pub async fn report(&self, group: GroupId) -> CallResult {
         self.call(group, TxnStep::Report).await

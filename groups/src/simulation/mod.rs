@@ -11,6 +11,7 @@ mod nemesis;
 mod operations;
 mod repairs;
 mod sessions;
+mod snapshots_of_all;
 mod splits;
 mod workload;
 
