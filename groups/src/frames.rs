@@ -57,8 +57,8 @@ pub enum Message {
 pub enum Call {
     /// Whether the removal of this replica is committed.
     IsRemoved(ReplicaId),
-    /// Send a snapshot on this stream.
-    Snapshot(u64),
+    /// Send a snapshot on a new stream, which the reply names.
+    Snapshot,
     Deadlock(crate::deadlocks::DeadlockCall),
     /// For [`KeyWaits::wait`](crate::KeyWaits::wait).
     AwaitKeys(Vec<u8>),
@@ -142,7 +142,7 @@ pub enum StreamEvent {
 wire_enums! {
     Message { 0 => Report(report), 1 => Call { id, group, call }, 2 => Reply { id, result }, 3 => Stream { id, event }, 4 => Notice(bytes) }
     Call {
-        0 => IsRemoved(replica), 1 => Snapshot(stream), 2 => Sessions { wanted, guests },
+        0 => IsRemoved(replica), 1 => Snapshot, 2 => Sessions { wanted, guests },
         40 => Deadlock(call), 41 => AwaitKeys(poll),
         3 => Flush, 4 => Pause(attempt), 5 => Capture(attempt), 6 => WriteBackup { attempt, target },
         60 => RemoveEarlierBackups(target), 61 => Maintain { id, task }, 62 => Describe(request),

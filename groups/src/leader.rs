@@ -254,7 +254,7 @@ impl Groups {
         let reply = |result| self.send(from, Message::Reply { id, result });
         reply(match call {
             Call::IsRemoved(replica) => encoded(leader.is_removed(replica).await),
-            Call::Snapshot(stream) => return self.send_snapshot(leader, from, stream, reply, executor).await,
+            Call::Snapshot => return self.send_snapshot(leader, from, reply, executor).await,
             Call::Deadlock(call) => return self.answer_deadlock_call(leader, call, reply, &**executor).await,
             Call::AwaitKeys(poll) => self.answer_key_wait(leader, &poll, &**executor).await,
             Call::Sessions { wanted, guests } => encoded(guests::look_up(&leader.client, &wanted, &guests).await),
@@ -288,7 +288,6 @@ impl Groups {
         &self,
         leader: &Leader,
         to: NodeId,
-        stream: u64,
         reply: impl Fn(CallResult),
         executor: &Rc<dyn Executor>,
     ) {
@@ -297,8 +296,9 @@ impl Groups {
         if !is_wanted || !self.may_change_members(leader.client.slots()) || leader.client.let_in().await.is_err() {
             return reply(Err(CallError::Unavailable));
         }
-        let Some(mut stream) = self.open_stream(&**executor, to, stream) else { return };
-        reply(Ok(Vec::new()));
+        let id = self.root.host.random_u64();
+        let mut stream = self.open_stream(&**executor, to, id);
+        reply(Ok(id.to_wire()));
         let raft: Arc<dyn RaftGroup> = Arc::clone(&leader.raft) as _;
         if let Err(error) = serve_snapshot(&leader.client, &raft, executor, &mut stream).await {
             tracing::warn!(group = %leader.group, node = %to, %error, "snapshot transfer failed; the node will retry");

@@ -44,11 +44,10 @@ pub(crate) struct Stream<'a> {
 }
 
 impl Groups {
-    /// Returns `None` if the stream is open already.
-    pub(crate) fn open_stream<'a>(&'a self, executor: &'a dyn Executor, peer: NodeId, id: u64) -> Option<Stream<'a>> {
-        let mut streams = self.streams.lock();
-        let endpoint = (!streams.contains_key(&id)).then(|| Arc::clone(streams.entry(id).or_default()))?;
-        Some(Stream { groups: self, executor, peer, id, endpoint })
+    /// An id must never be opened again: the new end and the old other end would wait for each other.
+    pub(crate) fn open_stream<'a>(&'a self, executor: &'a dyn Executor, peer: NodeId, id: u64) -> Stream<'a> {
+        let endpoint = Arc::clone(self.streams.lock().entry(id).or_default());
+        Stream { groups: self, executor, peer, id, endpoint }
     }
 
     pub(crate) fn on_stream_event(&self, from: NodeId, id: u64, event: StreamEvent) {

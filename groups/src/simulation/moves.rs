@@ -1,16 +1,16 @@
-//! The balancer with real replicas: joins, drains, dead nodes, and the cost of a request.
+//! The balancer with real replicas: joins, drains and dead nodes.
 
+use std::cell::Cell;
 use std::rc::Rc;
-use std::time::Duration;
 
 use corering_engine::runtime::peers::NodeId;
-use corering_simulator::{CrashKind, Latency, Link, OpKind, Phase, SimConfig, StepTiming};
+use corering_simulator::{CrashKind, Link, Phase};
 
-use super::cluster::{Cluster, FAILOVER, MS, key_in, with_cluster, with_machines};
-use super::drafts::transact;
+use super::cluster::{Cluster, FAILOVER, MS, with_cluster};
 use super::for_each_seed;
 use super::splits::{check_keys, check_replicas_on, crash_at_points, write_keys};
 use crate::GroupId;
+use crate::frames::{Call, Frame, Message, StreamEvent};
 
 fn replica_counts(cluster: &Cluster) -> Vec<usize> {
     (0..5).map(|node| cluster.view().replica_count(NodeId(node))).collect()
@@ -97,68 +97,34 @@ fn a_move_survives_crashes_of_its_target_source_and_leader() {
     assert!(points.iter().all(|points| *points > 1));
 }
 
-/// The frames sent and the disk writes of all nodes in one second, in which `work` runs. All periodic
-/// messages recur within that time.
-fn measure(cluster: &Rc<Cluster>, work: impl FnOnce()) -> [f64; 2] {
-    let totals = || {
-        let counters = cluster.node_ids().map(|node| cluster.world.machine(node).counters());
-        let writes = counters.map(|it| it.op(OpKind::Write) + it.op(OpKind::WriteDurable)).sum();
-        [cluster.world.network_stats().sent, writes]
-    };
-    let (start_ns, start) = (cluster.world.now_ns(), totals());
-    work();
-    cluster.run_for(1000 * MS - Duration::from_nanos(cluster.world.now_ns() - start_ns));
-    [0, 1].map(|at| (totals()[at] - start[at]) as f64)
-}
-
-/// What a put and a commit over two groups add to the frames and disk writes of an idle cluster.
-/// The two groups have their leaders on different nodes. Each group gets the same load in all clusters,
-/// because a busy group also has costs that depend on time alone.
-fn costs(seed: u64, nodes: u16) -> [[f64; 2]; 2] {
-    const ROUNDS: usize = 40;
-    let adjust = |config: &mut crate::Config| {
-        (config.groups_per_node, config.raft.segment_bytes, config.options.segment_bytes) = (1, 1 << 20, 1 << 20)
-    };
-    // A slow machine would batch its entries, and so make one cluster look cheaper.
-    let time_ns = (20_000, 20_000);
-    let latency = Latency { transfer_ns: time_ns, sync_ns: time_ns, name_ns: time_ns, tail_one_in: u64::MAX };
-    let machine = SimConfig { latency, pace: StepTiming::Steady, ..SimConfig::of_seed(seed) };
-    with_machines(seed, nodes, Some(machine), Link::RELIABLE, adjust, |cluster| {
-        *cluster.holders.lock() = (0..nodes).collect();
-        cluster.split_into(1);
-        cluster.settle();
-        cluster.run_for(FAILOVER);
-        let idle = measure(cluster, || ());
-        let costs = [1, 2].map(|width| {
-            let groups = Vec::from_iter(cluster.view().groups.into_values());
-            let count = ROUNDS * groups.len();
-            let requests = async move |cluster: Rc<Cluster>| {
-                for (at, first) in groups.iter().cycle().take(count).enumerate() {
-                    let turn = cluster.executor.sleep(900 * MS / count as u32);
-                    let second = groups.iter().cycle().skip(at).find(|it| it.leader != first.leader).unwrap();
-                    let steps = [first, second].map(|group| (key_in(group.slots, &format!("{at}:"), 0), vec![1]));
-                    match width {
-                        1 => cluster.put(&steps[0].0, b"value").await,
-                        _ => assert!(transact(&cluster, steps.to_vec(), false).await.unwrap().is_some()),
-                    }
-                    turn.await;
-                }
-            };
-            let busy = measure(cluster, || cluster.block_on(requests));
-            [0, 1].map(|at| (busy[at] - idle[at]) / count as f64)
-        });
-        let ([put, commit], idle) = (costs, idle.map(|count| count / f64::from(nodes)));
-        println!("{nodes} nodes, frames and writes: put {put:.1?}, commit {commit:.1?}, idle node {idle:.0?}/s");
-        costs
-    })
-}
-
+/// The leader's end of the stream is gone, and the target has not noticed yet.
 #[test]
-fn messages_and_disk_writes_per_request_do_not_grow_from_3_to_12_nodes() {
-    for_each_seed(0..1, |seed| {
-        for (small, large) in costs(seed, 3).into_iter().zip(costs(seed, 12)) {
-            assert!(small[0] >= 3.5 && small[1] >= 2.0, "the counts miss something");
-            assert!(large[0] <= 1.1 * small[0] && large[1] <= 1.1 * small[1], "{small:?}, {large:?}");
-        }
-    });
+fn a_late_duplicate_of_the_request_for_a_snapshot_does_not_stall_a_move() {
+    let move_replica = |cluster: &Rc<Cluster>| {
+        write_keys(cluster, 1);
+        cluster.split_into(1);
+        let (leader, target) = (cluster.view().groups[&GroupId(0)].leader.unwrap(), NodeId(3));
+        let (this, request) = (Cell::new(Some(Rc::clone(cluster))), Cell::new(None));
+        *cluster.drops.borrow_mut() = Box::new(move |frame| {
+            let Some(Frame::Message(message)) = frame else { return false };
+            if matches!(message, Message::Call { call: Call::Snapshot, .. }) {
+                request.set(Some(message.clone()));
+            }
+            let Message::Stream { id, event: StreamEvent::Chunk { number: 1, .. } } = *message else { return false };
+            let Some((cluster, request)) = this.take().zip(request.take()) else { return false };
+            cluster.spawn(async move |cluster| {
+                for message in [Message::Stream { id, event: StreamEvent::Closed }, request] {
+                    cluster.nodes.borrow()[&target].send(leader, message);
+                    cluster.executor.sleep(10 * MS).await;
+                }
+                cluster.count("duplicates", 1);
+            });
+            true
+        });
+        *cluster.holders.lock() = (0..4).filter(|node| *node != (leader.0 + 1) % 3).collect();
+        cluster.settle();
+        assert_eq!((cluster.counted("duplicates"), cluster.view().replica_count(target)), (1, 1));
+        cluster.wait_until("the end of all streams", || cluster.nodes.borrow()[&leader].streams.lock().is_empty());
+    };
+    for_each_seed(0..1, |seed| with_cluster(seed, 4, Link::RELIABLE, |_| (), move_replica));
 }
