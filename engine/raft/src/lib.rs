@@ -272,6 +272,14 @@ pub trait RaftGroup: Send + Sync {
     /// wait for the next heartbeat. Has no effect if this replica's log lacks the entry.
     fn learn_commit(&self, _committed: LogId) {}
 
+    /// Has the heartbeats carry the highest commit that this leader shows to readers.
+    fn announce_watermark(&self, _watermark: u64) {}
+
+    /// The highest watermark that a leader has announced since this replica started, or zero.
+    fn announced_watermark(&self) -> u64 {
+        0
+    }
+
     /// Allows log compaction up to this index, because the entries are in tables. Their segments
     /// are removed once no replica that can still catch up needs them.
     fn compact_log(&self, through: LogIndex);

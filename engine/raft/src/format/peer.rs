@@ -11,7 +11,8 @@
 //!
 //! `version` is 1 for Raft and 2 for Paxos. `build` and `group` are feature levels. A request for a
 //! vote or pre-vote ends with the term and index of the last committed entry. Release 2d3b80d
-//! neither sends nor reads these three, and takes `VoteRejected` for `StaleTerm`.
+//! neither sends nor reads these three, and takes `VoteRejected` for `StaleTerm`. It also ignores
+//! the watermark with which a heartbeat may end.
 
 use std::ops::Range;
 
@@ -58,6 +59,8 @@ pub struct Frame {
     pub clocks: ClockReadings,
     /// Only in a heartbeat reply: how long a write to the sender's log takes. Zero: not reported.
     pub write_ns: u64,
+    /// Only in a heartbeat: see [`RaftGroup::announce_watermark`](crate::RaftGroup::announce_watermark).
+    pub watermark: u64,
 }
 
 impl Frame {
@@ -102,6 +105,9 @@ impl Frame {
         if let Message::PreVote { committed, .. } | Message::RequestVote { committed, .. } = &self.message {
             out.extend([committed.term.0, committed.index.0].into_iter().flat_map(u64::to_le_bytes));
         }
+        if matches!(self.message, Message::Heartbeat { .. }) && self.watermark > 0 {
+            out.extend(self.watermark.to_le_bytes());
+        }
         let crc = crc32fast::hash(&out[CRC.end..]);
         out[CRC].copy_from_slice(&crc.to_le_bytes());
         out
@@ -133,6 +139,7 @@ impl Frame {
         } else {
             LogId::default()
         };
+        let watermark = if kind == 6 && reader.remaining() > 0 { reader.u64("a watermark")? } else { 0 };
         let message = match kind {
             1 => Message::PreVote { term, last: log_id, committed },
             2 => Message::RequestVote { term, last: log_id, committed, is_transfer: c != 0 },
@@ -154,7 +161,7 @@ impl Frame {
             _ => return Err(Damage::new(5, format!("unknown frame kind {kind}"))),
         };
         let write_ns = if matches!(message, Message::HeartbeatReply { .. }) { c } else { 0 };
-        Ok(Frame { algorithm, build_level, group_level, cluster, from, to, message, clocks, write_ns })
+        Ok(Frame { algorithm, build_level, group_level, cluster, from, to, message, clocks, write_ns, watermark })
     }
 }
 
@@ -178,6 +185,7 @@ mod tests {
             message,
             clocks: ClockReadings { own_ms: 8, group_ms: 9 },
             write_ns: 0,
+            watermark: 0,
         };
         let bytes = frame.encode();
         assert_eq!(bytes[4..24], [1, 8, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0]);
@@ -227,6 +235,7 @@ mod tests {
                 from: ReplicaId(2),
                 to: ReplicaId(3),
                 write_ns: if matches!(message, Message::HeartbeatReply { .. }) { 10 } else { 0 },
+                watermark: if matches!(message, Message::Heartbeat { .. }) { 11 } else { 0 },
                 message,
                 clocks: ClockReadings { own_ms: 8, group_ms: 9 },
             };

@@ -13,6 +13,7 @@ mod startup;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -92,6 +93,7 @@ struct NodeShared {
     is_first_run: bool,
     quarantine: Option<Error>,
     lease: Lease,
+    watermark: AtomicU64,
     clock: Arc<GroupTime>,
     entry_index: Arc<Mutex<EntryIndex>>,
     peers: Arc<dyn PeerTransport>,
@@ -246,6 +248,7 @@ impl RaftNode {
             is_first_run: record.no_vote_ns == 0 && quarantine.is_none(),
             quarantine,
             lease: Lease::default(),
+            watermark: AtomicU64::new(0),
             clock: Arc::new(GroupTime::new(clock)),
             entry_index,
             peers,
@@ -279,6 +282,7 @@ impl RaftNode {
             self.shared.record_frame(state, now, on_frame.from, &frame);
             match frame.message {
                 Message::Heartbeat { term, .. } if term >= state.raft.term() => {
+                    self.announce_watermark(frame.watermark);
                     self.shared.clock.adopt(frame.clocks, now)
                 }
                 Message::HeartbeatReply { term, sent_at, .. } if state.raft.leader_term() == Some(term) => {
@@ -447,6 +451,7 @@ impl NodeShared {
                         message,
                         clocks,
                         write_ns,
+                        watermark: self.watermark.load(Ordering::SeqCst),
                     },
                 ));
             }
@@ -581,6 +586,14 @@ impl RaftGroup for RaftNode {
 
     fn learn_commit(&self, committed: LogId) {
         self.shared.update(|state, now| state.raft.learn_commit(now, committed));
+    }
+
+    fn announce_watermark(&self, watermark: u64) {
+        self.shared.watermark.fetch_max(watermark, Ordering::SeqCst);
+    }
+
+    fn announced_watermark(&self) -> u64 {
+        self.shared.watermark.load(Ordering::SeqCst)
     }
 
     fn compact_log(&self, through: LogIndex) {

@@ -41,10 +41,14 @@ struct Subscription {
 }
 
 impl ServerState {
-    fn notice(&self, reader: u64, reply: Option<ReadIndex>) -> Option<Arc<[u8]>> {
+    fn shown(&self) -> Option<CommitTs> {
         // A bulk load is committed long before it is visible.
         let settled = self.client.as_ref()?.shards().iter().map(|shard| shard.view.in_flight.oldest().0 - 1);
-        let shown = CommitTs(settled.fold(self.through.0, u64::min));
+        Some(CommitTs(settled.fold(self.through.0, u64::min)))
+    }
+
+    fn notice(&self, reader: u64, reply: Option<ReadIndex>) -> Option<Arc<[u8]>> {
+        let shown = self.shown()?;
         Some(ReadFrame::Notice(CommitNotice { reader, committed: self.committed, shown, reply }).encode().into())
     }
 }
@@ -56,6 +60,11 @@ impl ReadIndexServer {
 
     pub fn serve(&self, client: Client) {
         self.state.lock().client = client.is_leader().then_some(client);
+    }
+
+    /// While this node leads: the commit up to which all are visible here.
+    pub(super) fn shown(&self) -> Option<CommitTs> {
+        self.state.lock().shown()
     }
 
     pub fn step_down(&self) {

@@ -59,6 +59,9 @@ impl ReplicaReads {
     }
 
     fn tick(&self) -> Duration {
+        if let Some(shown) = self.server.shown() {
+            self.group.announce_watermark(shown.0);
+        }
         let Some(reader) = self.following.load_full() else { return IDLE_TICK };
         reader.tick();
         if reader.has_readers() { BUSY_TICK } else { IDLE_TICK }

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use corering_base::canary::{Canary, planted};
 use corering_base::ids::CommitTs;
@@ -38,7 +39,9 @@ impl Publisher {
 
     /// Whether the queued proposals should now be applied and [published](Publisher::publish).
     pub fn is_due(&self, db: &FollowerDb) -> bool {
-        db.consistent_through() > Some(self.newest) && (self.reader.has_readers() || self.reads.now_ns() >= self.due_ns)
+        let through = db.consistent_through();
+        self.reader.has_unpublished.store(through != Some(self.newest), Ordering::Relaxed);
+        through > Some(self.newest) && (self.reader.has_readers() || self.reads.now_ns() >= self.due_ns)
     }
 
     /// Offers the applied state to readers. All its edits must have been redone.

@@ -56,6 +56,8 @@ pub struct FollowerReader {
     /// There was a read since the last tick.
     was_read: AtomicBool,
     has_readers: AtomicBool,
+    /// The follower has a state that is no candidate yet, so a tick must wake it.
+    pub(super) has_unpublished: AtomicBool,
     state: Mutex<ReaderState>,
 }
 
@@ -109,6 +111,7 @@ impl FollowerReader {
             asked_ns: AtomicU64::new(0),
             was_read: AtomicBool::new(false),
             has_readers: AtomicBool::new(false),
+            has_unpublished: AtomicBool::new(true),
             state: Mutex::default(),
         }
     }
@@ -241,19 +244,27 @@ impl FollowerReader {
         } else if now_ns >= state.last_read_ns + READERS_NS {
             self.has_readers.store(false, Ordering::Relaxed);
         }
-        let is_busy = self.has_readers() || state.is_held_back || state.announced.is_none();
+        let has_work = self.has_readers() || state.is_held_back || self.has_unpublished.load(Ordering::Relaxed);
+        let is_busy = self.has_readers() || state.announced.is_none();
         self.release_waiters(state);
         let interval_ns = if is_busy { nanos(BUSY_TICK) / 2 } else { IDLE_REQUEST_NS };
         if now_ns >= self.asked_ns.load(Ordering::Relaxed) + interval_ns {
             self.request_read_index(self.state.lock());
         }
-        self.requests.wake.set();
+        if has_work {
+            self.requests.wake.set();
+        }
+    }
+
+    /// From notices, and from heartbeats, so that a follower without readers need not ask.
+    fn shown_by_leader(&self, state: &ReaderState) -> Option<CommitTs> {
+        state.announced.map(|(shown, _)| shown.max(CommitTs(self.group.announced_watermark())))
     }
 
     /// Updates the freshness, answers the reads that it decides, and asks again for the others.
     fn release_waiters(&self, mut state: MutexGuard<'_, ReaderState>) {
-        let is_confirmed =
-            state.announced.is_some_and(|(shown, _)| state.target <= shown) || planted(Canary::ShowBeforeLeader);
+        let is_confirmed = self.shown_by_leader(&state).is_some_and(|shown| state.target <= shown)
+            || planted(Canary::ShowBeforeLeader);
         while is_confirmed && state.unreached.front().is_some_and(|index| index.commit <= self.version()) {
             state.times.reached = state.unreached.pop_front();
         }
@@ -297,9 +308,9 @@ impl FollowerReader {
     /// first announcement any will do, because no read that needs a read index was admitted.
     pub(super) fn choose_watermark(&self, candidates: impl ExactSizeIterator<Item = CommitTs>) -> Option<usize> {
         let mut state = self.state.lock();
-        let limit = state.announced.filter(|_| !planted(Canary::ShowBeforeLeader));
+        let limit = self.shown_by_leader(&state).filter(|_| !planted(Canary::ShowBeforeLeader));
         let count = candidates.len();
-        let chosen = candidates.take_while(|at| limit.is_none_or(|(shown, _)| *at <= shown)).enumerate().last();
+        let chosen = candidates.take_while(|at| limit.is_none_or(|shown| *at <= shown)).enumerate().last();
         state.is_held_back = chosen.map_or(0, |(position, _)| position + 1) < count;
         let (position, at) = chosen?;
         state.target = at;

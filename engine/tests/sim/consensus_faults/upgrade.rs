@@ -58,6 +58,7 @@ fn frame(algorithm: Algorithm, build_level: FeatureLevel) -> ReceivedFrame {
         message,
         clocks,
         write_ns: 0,
+        watermark: 0,
     };
     ReceivedFrame { from: NodeId(1), frame: frame.encode().into() }
 }
