@@ -14,24 +14,26 @@ pub(crate) mod interactive;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use corering_engine::mailbox::Mailbox;
 use corering_engine::runtime::peers::FRAME_LEN_MAX;
 use corering_engine::runtime::{Executor, LocalFuture};
 use corering_engine::wire::Wire;
 use corering_engine::{Durability, Error, Expiry, Keyspace, Kind, Result, ScanRange, Tx, WriteOptions, wire_structs};
+use futures_lite::future::{or, poll_once};
 use parking_lot::Mutex;
 
 use crate::canary::{Canary, planted};
 use crate::frames::{Call, TxnStep};
 use crate::run_ahead::{AHEAD_BYTES, RanAhead};
-use crate::tasks::{join_all, run_each};
+use crate::tasks::{join_all, run_each, timeout};
 use crate::{CallError, CallResult, GroupId, Groups, Leader};
 
 const PREFIX: &[u8] = b"decision/";
 /// A command and its reply must each fit into a frame.
 const PAYLOAD_LEN_MAX: usize = FRAME_LEN_MAX - 2 * AHEAD_BYTES;
+/// While commits keep coming, at least this many decisions are deleted together.
+const DELETE_BATCH_MIN: usize = 8;
 
 pub(crate) fn check_payload(bytes: Vec<u8>) -> CallResult {
     let too_long =
@@ -60,6 +62,8 @@ impl TxnId {
 pub(crate) struct Coordinator {
     running: Mutex<BTreeSet<u64>>,
     ended: Mailbox<EndedTxn>,
+    /// The decisions that all participants have applied.
+    delivered: Mailbox<TxnId>,
 }
 
 struct EndedTxn {
@@ -213,7 +217,7 @@ impl Transaction {
 
 impl Drop for Transaction {
     fn drop(&mut self) {
-        let Coordinator { running, ended } = &self.leader.coordinator;
+        let Coordinator { running, ended, .. } = &self.leader.coordinator;
         running.lock().remove(&self.id.number);
         if !self.drafts.is_empty() {
             ended.send(EndedTxn { id: self.id, groups: self.groups().collect(), has_committed: self.has_committed });
@@ -257,10 +261,15 @@ impl Groups {
         if let Err(CallError::Failed(error)) = leader.load_decisions().await.map_err(CallError::from) {
             tracing::warn!(group = %leader.group, %error, "cannot list the decisions of earlier leaders; they are kept");
         }
-        run_each(async || {
+        let deliver = run_each(async || {
             Box::pin(self.finish(leader, leader.coordinator.ended.receive().await, executor)) as LocalFuture<'_, ()>
-        })
-        .await
+        });
+        let delete = run_each(async || {
+            let batch = self.next_delete_batch(leader, executor).await;
+            let deletes = join_all(batch.into_iter().map(|id| self.delete_decision(leader, id, executor)));
+            Box::pin(async { drop(deletes.await) }) as LocalFuture<'_, ()>
+        });
+        or(deliver, delete).await
     }
 
     async fn finish(&self, leader: &Leader, EndedTxn { id, groups, has_committed }: EndedTxn, executor: &dyn Executor) {
@@ -277,14 +286,31 @@ impl Groups {
         };
         join_all(groups.into_iter().map(deliver)).await;
         if commits {
-            // The deletes of one period share a log entry. If one is lost, the next leader delivers
-            // the decision again.
-            let period_ns = self.tick().as_nanos() as u64 / 4;
-            executor.sleep(Duration::from_nanos(period_ns - self.now_ns() % period_ns)).await;
-            let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
-            while leader.client.delete(DecisionRecord::KEYSPACE, &id.decision_key(), options).await.is_err() {
-                executor.sleep(self.config.raft.failover).await;
-            }
+            leader.coordinator.delivered.send(id);
+        }
+    }
+
+    /// The deletes of a batch share a log entry.
+    async fn next_delete_batch(&self, leader: &Leader, executor: &dyn Executor) -> Vec<TxnId> {
+        let delivered = &leader.coordinator.delivered;
+        let mut batch = vec![delivered.receive().await];
+        while batch.len() < DELETE_BATCH_MIN
+            && let Some(id) = timeout(executor, self.config.raft.failover / 2, delivered.receive()).await
+        {
+            batch.push(id);
+        }
+        executor.sleep(self.tick() / 4).await;
+        while let Some(id) = poll_once(delivered.receive()).await {
+            batch.push(id);
+        }
+        batch
+    }
+
+    /// If the delete is lost, the next leader delivers the decision again.
+    async fn delete_decision(&self, leader: &Leader, id: TxnId, executor: &dyn Executor) {
+        let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
+        while leader.client.delete(DecisionRecord::KEYSPACE, &id.decision_key(), options).await.is_err() {
+            executor.sleep(self.config.raft.failover).await;
         }
     }
 }
