@@ -22,6 +22,9 @@ pub enum Canary {
     ForgetDecisionEarly,
     /// Law 25: a transaction that only reads does not check its reads.
     SkipValidation,
+    /// Law 27: the simulated client takes the snapshots of the groups while they serve.
+    #[cfg(test)]
+    SnapshotWithoutPause,
 }
 
 #[cfg(not(test))]

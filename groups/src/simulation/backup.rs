@@ -41,16 +41,29 @@ pub fn back_up(cluster: &Rc<Cluster>) {
 }
 
 pub fn gather(cluster: &Cluster) {
+    gather_from(cluster, "backup");
+}
+
+pub fn gather_from(cluster: &Cluster, dir: &str) {
     let to = cluster.world.machine(FIRST).host().fs();
-    cluster.nodes.borrow().values().skip(1).for_each(|node| copy_tree(&*node.root.host.fs(), &*to, "backup".as_ref()));
+    let others = cluster.node_ids().skip(1).map(|node| cluster.world.machine(node).host().fs());
+    others.filter(|fs| fs.exists(dir.as_ref()).unwrap()).for_each(|fs| copy_tree(&*fs, &*to, dir.as_ref()));
 }
 
 pub fn restore<T: 'static>(cluster: &Rc<Cluster>, read: impl FnOnce(&Client) -> T + 'static) -> Result<T> {
-    let sim = cluster.world.machine(FIRST);
-    let (executor, host) = (sim.executor("restore"), sim.host_at("restored"));
+    restore_from(cluster, "backup".to_owned(), read)
+}
+
+pub fn restore_from<T: 'static>(
+    cluster: &Rc<Cluster>,
+    dir: String,
+    read: impl FnOnce(&Client) -> T + 'static,
+) -> Result<T> {
+    let (sim, target) = (cluster.world.machine(FIRST), format!("restored-{dir}"));
+    let (executor, host) = (sim.executor("restore"), sim.host_at(&target));
     let restored = sim.spawn("restore", async move {
-        host.fs_at("restored".as_ref())?;
-        restore_on(&executor, &host.fs_at("backup".as_ref())?, None, &host, &Default::default()).await?;
+        host.fs_at(target.as_ref())?;
+        restore_on(&executor, &host.fs_at(dir.as_ref())?, None, &host, &Default::default()).await?;
         let engine = Engine::open_on(host, Options { segment_bytes: 64 << 10, ..Options::default() }).await?;
         let found = read(&engine.client());
         engine.close_async().await.map(|()| found)

@@ -44,13 +44,13 @@ impl Environment for SimEnvironment {
     }
 
     fn start_serving<'a>(&'a self, leader: &'a Arc<Leader>, _: &'a dyn Executor) -> LocalFuture<'a, ()> {
-        leader.participant.get_or_init(|| Box::new(super::drafts::ListDraft::new(&leader.client)));
+        leader.participant.get_or_init(|| Box::new(super::drafts::ListDraft::new(leader)));
         Box::pin(async {})
     }
 
     /// Requests go on until the engine stops, which is the worst case.
     fn drain<'a>(&'a self, leader: &'a Arc<Leader>, executor: &'a dyn Executor) -> LocalFuture<'a, ()> {
-        self.closing.lock().extend(leader.client.slots().map(|slots| (self.node, slots)));
+        self.closing.lock().push((self.node, leader.client.slots().unwrap_or(SlotRange::EMPTY)));
         executor.sleep(2 * MS)
     }
 
@@ -86,7 +86,8 @@ pub struct Cluster {
     pub runs_ahead: Cell<bool>,
     pub link: Link,
     pub counts: RefCell<Counts>,
-    /// The leaders that have begun to close their engines, for a split or a leadership transfer.
+    /// The leaders that have begun to close their engines, for a split or a leadership transfer. The
+    /// root group's range is empty.
     pub closing: Arc<Mutex<Vec<(NodeId, SlotRange)>>>,
     failures: Arc<Mutex<BTreeMap<NodeId, String>>>,
     /// The running processes, each with the number of disk errors before its start.

@@ -2,29 +2,58 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use corering_engine::prepared::{Decision, INTENT_CONFLICT, Prepare};
 use corering_engine::runtime::{Executor, LocalFuture};
 use corering_engine::wire::Wire;
-use corering_engine::{Client, CommitTs, Expiry, Keys, Kind, Pending, Result, Tx, WriteOptions};
+use corering_engine::{Client, CommitTs, Expiry, Keys, Kind, Pending, Result, Tx, WriteOptions, wire_enums};
 
 use super::cluster::{Cluster, KEYS};
-use crate::{CallError, CallResult, Draft, Leader, Participant, Transaction};
+use crate::canary::{Canary, planted};
+use crate::{CallError, CallResult, DecisionRecord, Draft, Leader, Participant, SlotMap, Transaction};
 
 /// A key, and the bytes to append. Each step returns the list before it.
 pub type Step = (Vec<u8>, Vec<u8>);
+
+pub enum Command {
+    Step(Step),
+    /// Return those of these lists that the group's part of a snapshot can answer for.
+    ReadSnapshot {
+        token: u64,
+        is_exact: bool,
+        lists: Vec<u64>,
+    },
+    /// An outside coordinator will decide, so the prepared record needs a transaction's id.
+    Identify,
+}
+
+wire_enums! {
+    Command { 0 => Step(step), 1 => ReadSnapshot { token, is_exact, lists }, 2 => Identify }
+}
+
+pub fn list_key(list: u64) -> Vec<u8> {
+    list.to_string().into_bytes()
+}
 
 #[derive(Clone)]
 pub struct ListDraft {
     client: Client,
     reads: Vec<(Vec<u8>, Option<CommitTs>)>,
     writes: BTreeMap<Vec<u8>, Vec<u8>>,
+    leader: Weak<Leader>,
+    is_identified: bool,
 }
 
 impl ListDraft {
-    pub fn new(client: &Client) -> ListDraft {
-        ListDraft { client: client.clone(), reads: Vec::new(), writes: BTreeMap::new() }
+    pub fn new(leader: &Arc<Leader>) -> ListDraft {
+        ListDraft {
+            client: leader.client.clone(),
+            reads: Vec::new(),
+            writes: BTreeMap::new(),
+            leader: Arc::downgrade(leader),
+            is_identified: false,
+        }
     }
 
     fn step(&mut self, (key, suffix): Step) -> CallResult {
@@ -35,6 +64,36 @@ impl ListDraft {
             self.writes.insert(key, [&list[..], &suffix].concat());
         }
         Ok(list)
+    }
+
+    fn read_snapshot(&self, token: u64, is_exact: bool, lists: Vec<u64>) -> CallResult {
+        let captured = self.leader.upgrade().ok_or(CallError::Unavailable)?.take_snapshot(token, is_exact)?;
+        let snapshot = if planted(Canary::SnapshotWithoutPause) { self.client.view()? } else { captured };
+        let mut found = Vec::new();
+        for list in lists.into_iter().filter(|list| self.client.owns(&list_key(*list))) {
+            match self.client.get_at(&snapshot, KEYS, &list_key(list)) {
+                Err(error) if error.is_lost_race() => {}
+                value => found.push((list, value?.map(|value| value.bytes).unwrap_or_default())),
+            }
+        }
+        Ok(found.to_wire())
+    }
+
+    pub fn prepare_with(&self, prepare: Prepare, decision: Option<DecisionRecord>) -> Pending<()> {
+        let draft = self.clone();
+        self.client.prepare(prepare, move |tx, reads| {
+            reads.keys.extend(draft.reads.iter().map(|(key, _)| (KEYS, key.clone())));
+            draft.apply(tx).and_then(|()| decision.iter().try_for_each(|decision| decision.write(tx)))
+        })
+    }
+
+    async fn prepare_with_id(&self, prepare: Prepare) -> Result<()> {
+        let mut tx = self.client.begin(Default::default())?;
+        for (key, version) in &self.reads {
+            (tx.get(KEYS, key)?.map(|value| value.version) == *version).then_some(()).ok_or(INTENT_CONFLICT)?;
+        }
+        self.writes.iter().try_for_each(|(key, list)| tx.put(KEYS, key, list))?;
+        tx.prepare_part(prepare).await.map(drop)
     }
 
     fn holds(&self, tx: &Tx<'_>) -> Result<bool> {
@@ -57,7 +116,14 @@ impl Participant for ListDraft {
 
 impl Draft for ListDraft {
     fn run<'a>(&'a mut self, command: &'a [u8], _: &'a dyn Executor) -> LocalFuture<'a, CallResult> {
-        Box::pin(async move { self.step(Step::from_wire(command).unwrap()) })
+        Box::pin(async move {
+            match Command::from_wire(command).unwrap() {
+                Command::Step(step) => return self.step(step),
+                Command::ReadSnapshot { token, is_exact, lists } => return self.read_snapshot(token, is_exact, lists),
+                Command::Identify => self.is_identified = true,
+            }
+            Ok(Vec::new())
+        })
     }
 
     fn validate(&self) -> Pending<bool> {
@@ -66,17 +132,36 @@ impl Draft for ListDraft {
     }
 
     fn prepare(&mut self, prepare: Prepare) -> LocalFuture<'_, CallResult<()>> {
-        let draft = self.clone();
-        let prepared = self.client.prepare(prepare, move |tx, reads| {
-            reads.keys.extend(draft.reads.iter().map(|(key, _)| (KEYS, key.clone())));
-            draft.apply(tx)
-        });
-        Box::pin(async { Ok(prepared.await?) })
+        Box::pin(async {
+            Ok(if self.is_identified {
+                self.prepare_with_id(prepare).await
+            } else {
+                self.prepare_with(prepare, None).await
+            }?)
+        })
     }
 
     fn commit(self: Box<Self>, name: Vec<u8>) -> LocalFuture<'static, Result<()>> {
         Box::pin(async move { self.client.resolve(name, Decision::Commit, |_| Ok(())).await.map(drop) })
     }
+}
+
+pub async fn run_steps(
+    txn: &mut Transaction,
+    own: &mut ListDraft,
+    map: &SlotMap,
+    steps: Vec<Step>,
+) -> CallResult<Vec<Vec<u8>>> {
+    let mut lists = Vec::new();
+    for step in steps {
+        lists.push(match map.group_of(&step.0) {
+            Some(group) if !own.client.owns(&step.0) => {
+                txn.run(vec![(group, Command::Step(step).to_wire())]).await?.remove(0)
+            }
+            _ => own.step(step)?,
+        });
+    }
+    Ok(lists)
 }
 
 /// Makes one attempt at the leader of the first key. `None`: it had no effect. An error: unknown.
@@ -96,23 +181,19 @@ pub async fn transact_at(
         let groups = Arc::clone(&this.nodes.borrow()[&node]);
         let (map, writes) = (Arc::clone(&groups.slot_map()), steps.iter().any(|(_, suffix)| !suffix.is_empty()));
         let mut txn = Transaction::new(groups, Arc::clone(&leader), this.world.machine(node).executor("coordinator"));
-        let (mut own, mut lists) = (ListDraft::new(&leader.client), Vec::new());
+        let (mut own, mut lists) = (ListDraft::new(&leader), Vec::new());
         let run = async {
             if reserves {
                 txn.reserve(BTreeSet::from_iter(steps.iter().filter_map(|(key, _)| map.group_of(key)))).await?;
             }
             if this.runs_ahead.get() {
                 let foreign = steps.iter().filter(|(key, _)| !leader.client.owns(key));
-                txn.run_ahead(foreign.filter_map(|step| Some((map.group_of(&step.0)?, step.to_wire())))).await?;
+                txn.run_ahead(
+                    foreign.filter_map(|step| Some((map.group_of(&step.0)?, Command::Step(step.clone()).to_wire()))),
+                )
+                .await?;
             }
-            for step in steps {
-                lists.push(match map.group_of(&step.0) {
-                    Some(group) if !leader.client.owns(&step.0) => {
-                        txn.run(vec![(group, step.to_wire())]).await?.remove(0)
-                    }
-                    _ => own.step(step)?,
-                });
-            }
+            lists = run_steps(&mut txn, &mut own, &map, steps).await?;
             if writes { txn.prepare().await } else { txn.validate().await.map(|()| None) }
         };
         let Ok(decision) = run.await else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! Laws 18 and 23 to 25: histories stay strictly serializable while the cluster grows, splits and
+//! Laws 18 to 27: histories stay strictly serializable while the cluster grows, splits and
 //! moves under faults.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,8 @@ use corering_simulator::Link;
 
 use super::cluster::{Cluster, Counts, FAILOVER, MS, with_cluster};
 use super::nemesis::Nemesis;
-use super::workload::{ABORTED, COMMITTED, SPANNING, UNKNOWN, Workload};
+use super::sessions::GRANTS;
+use super::workload::{ABORTED, BACKUPS, COMMITTED, OUTSIDE, SNAPSHOTS, SPANNING, UNKNOWN, Workload};
 use super::{Bug, Canary, EngineCanary, finds, for_each_seed, is_soak};
 use crate::report::Order;
 use crate::{Config, GroupId};
@@ -20,6 +21,7 @@ const NODES: u16 = 5;
 /// Each seed has at least this many for each split. 250 seeds make 1,000 splits.
 const COMMITS_PER_SPLIT: u64 = 1000;
 const MOVES: &str = "replicas moved";
+const GROWTH_FAULTS: &str = "faults aimed at the growth";
 const STEP: Duration = Duration::from_millis(2);
 
 struct Run {
@@ -50,6 +52,16 @@ impl Run {
         }
     }
 
+    /// The first attempts each meet a fault, at the root group's leader or another voter.
+    fn interrupt_growth(&mut self, leader: NodeId) {
+        let cluster = &self.cluster;
+        self.run_into_burst();
+        if cluster.counted(GROWTH_FAULTS) < 3 {
+            cluster.count(GROWTH_FAULTS, 1);
+            self.nemesis.interrupt(if cluster.below(4) == 0 { leader } else { NodeId(cluster.below(3) as u16) });
+        }
+    }
+
     fn count_moves(&mut self) {
         for (id, group) in self.cluster.view().groups.into_iter().filter(|(_, group)| group.leader.is_some()) {
             if let Some(before) = self.voters.insert(id, group.members.voters.clone()) {
@@ -64,7 +76,11 @@ impl Run {
         let cluster = Rc::clone(&self.cluster);
         let any_node = || NodeId(cluster.below(NODES.into()) as u16);
         let closing = cluster.closing.lock().pop();
-        closing.into_iter().for_each(|(node, slots)| self.interrupt_split(node, slots));
+        match closing {
+            Some((node, slots)) if slots.is_empty() => self.interrupt_growth(node),
+            Some((node, slots)) => self.interrupt_split(node, slots),
+            None => {}
+        }
         match cluster.below(3000) {
             0 => {
                 let drained = any_node();
@@ -98,12 +114,13 @@ fn run(seed: u64, splits: u64, commits_per_split: u64) -> Counts {
         let (workload, voters, interrupted) = Default::default();
         let mut run =
             Run { cluster: Rc::clone(cluster), workload, nemesis: Nemesis::new(cluster), voters, interrupted };
-        cluster.wait_until("the growth", || {
-            if cluster.below(4) == 0 {
-                run.workload.start_burst(cluster);
-            }
-            cluster.urge_splits(1) && cluster.nodes.borrow().values().all(|node| node.root.slots().is_some())
+        cluster.wait_for("the growth", 90_000 * MS, || {
+            (0..10).for_each(|_| run.step(true));
+            // It is refused while a transaction is prepared.
+            cluster.root_leader().inspect(|root| _ = root.grow());
+            !cluster.view().groups.is_empty()
         });
+        let mut backup_after = Some(cluster.below(splits * commits_per_split));
         cluster.holders.lock().insert(3);
         let (mut ranges, mut next) = (vec![SlotRange::ALL], SlotRange::ALL);
         cluster.wait_for("the splits, moves and commits", 300_000 * MS, || {
@@ -111,6 +128,9 @@ fn run(seed: u64, splits: u64, commits_per_split: u64) -> Counts {
             let is_ahead = cluster.counted(COMMITTED) >= done * commits_per_split;
             (0..25).for_each(|_| run.step(is_ahead));
             run.count_moves();
+            if backup_after.take_if(|commits| done > 0 && cluster.counted(COMMITTED) >= *commits).is_some() {
+                run.workload.start_backup(cluster, NodeId(cluster.below(NODES.into()) as u16));
+            }
             if let Some(root) = cluster.root_leader().filter(|_| done < splits) {
                 let halves = next.halves().unwrap();
                 if root.slot_map().ranges().contains(&halves[1]) {
@@ -152,6 +172,11 @@ fn histories_are_strictly_serializable_through_splits_moves_and_faults() {
     let [committed, spanning, aborted, unknown] =
         [COMMITTED, SPANNING, ABORTED, UNKNOWN].map(|name| total.get(name).copied().unwrap_or(0));
     assert!(committed > 4 * unknown && committed > aborted / 2 && spanning > committed / 5);
+    for name in
+        [GROWTH_FAULTS].into_iter().chain([SNAPSHOTS, OUTSIDE, GRANTS, BACKUPS].into_iter().filter(|_| is_soak()))
+    {
+        assert!(total.get(name).is_some_and(|count| *count > 0), "no {name}");
+    }
 }
 
 #[test]
@@ -160,7 +185,8 @@ fn both_checkers_find_planted_bugs() {
         finds(bug, "both checkers find", 0..3, short_run);
     }
     // Each of these also has a scenario of its own. Here they show what random faults reach.
-    let rare = [Canary::SkipValidation, Canary::AbortWhileRunning, Canary::ForgetDecisionEarly];
+    let rare =
+        [Canary::SkipValidation, Canary::AbortWhileRunning, Canary::ForgetDecisionEarly, Canary::SnapshotWithoutPause];
     for canary in rare.into_iter().filter(|_| is_soak()) {
         finds(Bug::Own(canary), "both checkers find", 0..50, long_run);
     }

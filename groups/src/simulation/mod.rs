@@ -4,13 +4,16 @@
 mod backup;
 mod cluster;
 mod commits;
+mod costs;
 mod drafts;
 mod faults;
 mod moves;
 mod nemesis;
 mod operations;
+mod outside;
 mod repairs;
 mod sessions;
+mod snapshots;
 mod snapshots_of_all;
 mod splits;
 mod workload;

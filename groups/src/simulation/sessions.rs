@@ -1,9 +1,10 @@
 //! Laws 21 and 22: a lock stays with its session through splits, and is freed only by its end.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use corering_engine::{Acquire, Error, Grant, Mode, NewSession, Result, SessionKey, Wait};
+use corering_engine::{Acquire, Error, FencingToken, Grant, Mode, NewSession, Result, SessionKey, Wait};
 use corering_simulator::Link;
 
 use super::cluster::{Cluster, FAILOVER, MS, with_cluster};
@@ -32,24 +33,66 @@ fn open_session(cluster: &Rc<Cluster>) -> (SessionKey, Rc<Cell<bool>>) {
 }
 
 /// The brace gives the stored key of a hold another hash tag than its name.
+async fn acquire(cluster: &Cluster, session: SessionKey, lock: u8) -> Result<Grant> {
+    let name = [b'}', lock];
+    let acquire = cluster.request(Some(&name), async move |leader| {
+        leader.admit_session(session).await.map_err(|_| Error::Closed)?;
+        let request = Acquire { session, mode: Mode::Exclusive, wait: Wait::No, lease: None, durability: None };
+        leader.client.acquire(&name, request).await
+    });
+    acquire.await
+}
+
 fn acquire_all(cluster: &Rc<Cluster>, session: SessionKey) -> Vec<Result<Grant>> {
     cluster.block_on(async move |cluster| {
         let mut grants = Vec::new();
-        for name in (0..LOCKS).map(|number| [b'}', number]) {
-            let acquire = cluster.request(Some(&name), async move |leader| {
-                leader.admit_session(session).await.map_err(|_| Error::Closed)?;
-                leader
-                    .client
-                    .acquire(
-                        &name,
-                        Acquire { session, mode: Mode::Exclusive, wait: Wait::No, lease: None, durability: None },
-                    )
-                    .await
-            });
-            grants.push(acquire.await);
+        for lock in 0..LOCKS {
+            grants.push(acquire(&cluster, session, lock).await);
         }
         grants
     })
+}
+
+/// It does not expire during a run.
+async fn open_lasting_session(cluster: &Cluster) -> SessionKey {
+    let create = cluster.request(None, async |leader| {
+        leader.client.create_session(NewSession { ttl: 600_000 * MS, label: Vec::new() }).await
+    });
+    create.await.unwrap()
+}
+
+pub const GRANTS: &str = "locks granted";
+
+/// The locks as the clients of a history see them: the last token, and its session until that ends.
+#[derive(Default)]
+pub struct Locks(RefCell<BTreeMap<u8, (FencingToken, Option<SessionKey>)>>);
+
+impl Locks {
+    /// Opens a session, takes some locks, and ends it a while later.
+    pub async fn hold_some(&self, cluster: &Cluster) {
+        let session = open_lasting_session(cluster).await;
+        for lock in (0..LOCKS).filter(|_| cluster.below(2) == 0) {
+            let Ok(Grant { token, .. }) = acquire(cluster, session, lock).await else {
+                cluster.count("locks refused", 1);
+                continue;
+            };
+            if let Some((last, holder)) = self.0.borrow_mut().insert(lock, (token, Some(session))) {
+                assert!(holder.is_none(), "a lock has two holders");
+                assert!(last < token, "a fencing token did not rise");
+            }
+            cluster.count(GRANTS, 1);
+        }
+        cluster.executor.sleep(cluster.below(1500) as u32 * MS).await;
+        self.0.borrow_mut().values_mut().for_each(|(_, holder)| _ = holder.take_if(|holder| *holder == session));
+        // A repeated request finds no session.
+        let _ = cluster.request(None, async move |leader| leader.client.kill_session(session.id).await).await;
+    }
+}
+
+/// Waits until a new session has got every lock.
+pub fn await_free_locks(cluster: &Rc<Cluster>) {
+    let session = cluster.block_on(async |cluster| open_lasting_session(&cluster).await);
+    cluster.wait_until("the locks of ended sessions", || acquire_all(cluster, session).iter().all(Result::is_ok));
 }
 
 fn run(seed: u64) {

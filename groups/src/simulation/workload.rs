@@ -4,12 +4,19 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use corering_engine::backup::ClusterBackupOptions;
+use corering_engine::runtime::peers::NodeId;
 use corering_engine::{Expiry, Kind, WriteOptions};
 use corering_proof::txn::cross_check::{Verdict, strictly_serializable};
 use corering_proof::txn::{Action, Outcome, Txn, check};
 
+use super::backup::{gather_from, restore_from};
 use super::cluster::{Cluster, KEYS};
-use super::drafts::transact_at;
+use super::drafts::{list_key, transact_at};
+use super::operations::per_node;
+use super::outside::prepare_and_resolve;
+use super::sessions::{Locks, await_free_locks};
+use super::snapshots::read_snapshot;
 
 /// The lists in use. One is replaced after every few requests, so that they stay short.
 const WINDOW: u64 = 300;
@@ -23,6 +30,9 @@ pub const COMMITTED: &str = "transactions committed";
 pub const SPANNING: &str = "transactions committed over several groups";
 pub const ABORTED: &str = "transactions aborted";
 pub const UNKNOWN: &str = "transactions of unknown outcome";
+pub const OUTSIDE: &str = "transactions committed over several groups by an outside coordinator";
+pub const SNAPSHOTS: &str = "snapshots of all groups";
+pub const BACKUPS: &str = "backups restored";
 
 #[derive(Default)]
 pub struct Workload {
@@ -30,10 +40,9 @@ pub struct Workload {
     clock: Cell<u64>,
     started: Cell<u64>,
     running: Cell<u64>,
-}
-
-fn list_key(key: u64) -> Vec<u8> {
-    key.to_string().into_bytes()
+    /// The directory of each complete backup, and when it began and ended.
+    backups: RefCell<Vec<(String, u64, u64)>>,
+    locks: Locks,
 }
 
 fn read_action(key: u64, bytes: &[u8]) -> Action {
@@ -60,9 +69,11 @@ impl Workload {
             self.running.update(|count| count + 1);
             cluster.spawn(async move |cluster| {
                 let key = || first + cluster.below(window);
-                match cluster.below(12) {
-                    0 => this.read(&cluster, key()).await,
-                    1 => this.append(&cluster, key()).await,
+                match cluster.below(480) {
+                    0..40 => this.read(&cluster, key()).await,
+                    40..80 => this.append(&cluster, key()).await,
+                    80..83 => this.snapshot(&cluster, (first..first + WINDOW).collect()).await,
+                    83 => this.locks.hold_some(&cluster).await,
                     _ => this.transaction(&cluster, (0..2 + cluster.below(3)).map(|_| key()).collect()).await,
                 }
                 this.running.update(|count| count - 1);
@@ -78,6 +89,29 @@ impl Workload {
             self.record(invoked, Outcome::Committed { at: self.tick() }, vec![action]);
             cluster.count("single reads", 1);
         }
+    }
+
+    async fn snapshot(&self, cluster: &Rc<Cluster>, keys: Vec<u64>) {
+        let (invoked, coordinator) = (self.tick(), (cluster.below(2) == 0).then(|| list_key(keys[0])));
+        let Ok(lists) = read_snapshot(cluster, coordinator.as_deref(), keys).await else {
+            return cluster.count("snapshots that failed", 1);
+        };
+        let actions = lists.iter().map(|(key, list)| read_action(*key, list));
+        self.record(invoked, Outcome::Committed { at: self.tick() }, actions.collect());
+        cluster.count(SNAPSHOTS, 1);
+    }
+
+    /// Has a node coordinate a backup. If that completes, [`Workload::check`] restores and reads it.
+    pub fn start_backup(self: &Rc<Self>, cluster: &Cluster, node: NodeId) {
+        let Some(groups) = cluster.nodes.borrow().get(&node).cloned() else { return };
+        let (this, invoked, sim) = (Rc::clone(self), self.tick(), cluster.world.machine(node));
+        let (dir, executor) = (format!("backup-{invoked}"), sim.executor("backup"));
+        cluster.count("backups begun", 1);
+        drop(sim.spawn("backup", async move {
+            if groups.back_up(ClusterBackupOptions { dir: dir.clone(), ..per_node() }, &*executor).await.is_ok() {
+                this.backups.borrow_mut().push((dir, invoked, this.tick()));
+            }
+        }));
     }
 
     async fn append(&self, cluster: &Cluster, key: u64) {
@@ -110,7 +144,12 @@ impl Workload {
             BTreeSet::from_iter(keys.iter().filter_map(|key| node.slot_map().group_of(&list_key(*key)))).len() > 1
         });
         let coordinator = (cluster.below(16) > 0).then(|| list_key(keys[0]));
-        let result = transact_at(cluster, coordinator.as_deref(), steps.collect(), cluster.below(500) == 0).await;
+        let is_outside = cluster.below(64) == 0;
+        let result = if is_outside {
+            Ok(prepare_and_resolve(cluster, format!("outside-{invoked}").into_bytes(), steps.collect()).await)
+        } else {
+            transact_at(cluster, coordinator.as_deref(), steps.collect(), cluster.below(500) == 0).await
+        };
         let (name, outcome, lists) = match result {
             Ok(Some(lists)) => (COMMITTED, Outcome::Committed { at: self.tick() }, lists),
             Ok(None) => (ABORTED, Outcome::Aborted, Vec::new()),
@@ -119,6 +158,7 @@ impl Workload {
         cluster.count(name, 1);
         if name == COMMITTED && spans {
             cluster.count(SPANNING, 1);
+            cluster.count(OUTSIDE, is_outside.into());
             let writes = plan.iter().any(|(_, value)| value.is_some());
             cluster.count("transactions committed over several groups, with writes", writes.into());
         }
@@ -132,9 +172,19 @@ impl Workload {
     /// Reads every list once more, so that no lost write escapes, and runs both checkers.
     pub fn check(self: &Rc<Self>, cluster: &Rc<Cluster>) {
         cluster.wait_until("the clients", || self.running.get() == 0);
-        let this = Rc::clone(self);
+        await_free_locks(cluster);
+        let (this, lists) = (Rc::clone(self), self.started.get() / REQUESTS_PER_LIST + WINDOW);
+        for (dir, invoked, at) in self.backups.take() {
+            gather_from(cluster, &dir);
+            let actions = restore_from(cluster, dir, move |client| {
+                let list = |key| client.get(KEYS, &list_key(key)).unwrap().map(|list| list.bytes).unwrap_or_default();
+                (0..lists).map(|key| read_action(key, &list(key))).collect()
+            });
+            self.record(invoked, Outcome::Committed { at }, actions.unwrap());
+            cluster.count(BACKUPS, 1);
+        }
         cluster.block_on(async move |cluster| {
-            for key in 0..this.started.get() / REQUESTS_PER_LIST + WINDOW {
+            for key in 0..lists {
                 let (invoked, list) = (this.tick(), cluster.get(&list_key(key)).await.unwrap().unwrap_or_default());
                 this.record(invoked, Outcome::Committed { at: this.tick() }, vec![read_action(key, &list)]);
             }
