@@ -89,7 +89,12 @@ impl Groups {
             let mut guests = Vec::new();
             if self.now_ns() >= check_ns {
                 guests.extend(leader.client.sessions().iter().map(|session| session.id));
-                check_ns = self.now_ns() + (self.tick() + PAUSE_PER_GUEST * guests.len() as u32).as_nanos() as u64;
+                let pause = if guests.is_empty() {
+                    self.until_tick()
+                } else {
+                    self.tick() + PAUSE_PER_GUEST * guests.len() as u32
+                };
+                check_ns = self.now_ns() + pause.as_nanos() as u64;
                 let waiting = leader.client.waiting_sessions(&guests);
                 if std::mem::replace(&mut had_waits, !waiting.is_empty()) || had_waits {
                     let report = Call::Deadlock(DeadlockCall::Report { group: leader.group, waiting });

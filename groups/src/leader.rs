@@ -204,7 +204,7 @@ impl Groups {
         let mut stray_ticks = 0;
         while !self.is_stopping.load(Ordering::Relaxed) && !leader.maintenance.must_resign.load(Ordering::Relaxed) {
             let recent = leader.raft.status().commit_index;
-            executor.sleep(self.tick()).await;
+            executor.sleep(self.until_tick()).await;
             leader.drop_abandoned_capture(self.failover_ns());
             leader.drop_abandoned_snapshots();
             if !self.may_change_members(leader.client.slots())

@@ -12,6 +12,7 @@ use arc_swap::{ArcSwap, Guard};
 use corering_engine::backup::BackupStats;
 use corering_engine::event::Event;
 use corering_engine::raft::{Member, RaftGroup as _, RaftOptions, ReplicaId, Term};
+use corering_engine::replication::until_next_period;
 use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_engine::runtime::{Clock, Executor, Host, LocalFuture, ShardMain};
 use corering_engine::{Error, Options, Pending, Result};
@@ -187,6 +188,11 @@ impl Groups {
 
     pub(crate) fn failover_ns(&self) -> u64 {
         self.config.raft.failover.as_nanos() as u64
+    }
+
+    /// For checks that also run while idle, so that they share a wake-up.
+    pub(crate) fn until_tick(&self) -> Duration {
+        until_next_period(&*self.clock, self.tick())
     }
 
     /// The interval of checks and retries.

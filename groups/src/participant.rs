@@ -179,7 +179,7 @@ impl Groups {
                     break id;
                 }
                 let before = open();
-                executor.sleep(self.tick()).await;
+                executor.sleep(self.until_tick()).await;
                 due.replace(
                     open().intersection(&before).copied().filter(|id| asking.borrow_mut().insert(*id)).collect(),
                 );

@@ -29,6 +29,7 @@ mod supervisor;
 mod unflushed;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 pub use follower::{Followed, Promotion, Replica};
 pub use last_entry::{LastEntry, last_entry};
@@ -45,10 +46,18 @@ pub use standalone::make_standalone;
 
 use corering_base::error::Result;
 use corering_base::options::Options;
-use corering_runtime::Host;
+use corering_raft::protocol::next_multiple;
+use corering_runtime::{Clock, Host};
 
 use crate::engine::Engine;
 use crate::open::follower::mark_as_replica;
+
+/// The sleep of a periodic task, such that those of all groups run together with the heartbeats.
+#[doc(hidden)]
+pub fn until_next_period(clock: &dyn Clock, period: Duration) -> Duration {
+    let now_ns = clock.boot_ns();
+    Duration::from_nanos(next_multiple(now_ns, period.as_nanos() as u64) - now_ns)
+}
 
 /// Converts a host's closed database into the first replica of a group, creating an empty database
 /// if there is none. All replicas of a group start with the same content.

@@ -17,8 +17,8 @@ use corering_runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_runtime::{Clock, Executor, Fs, Host, TaskClass};
 use parking_lot::Mutex;
 
-use super::repair;
 use super::space::SpaceBudget;
+use super::{repair, until_next_period};
 use crate::replication::format::health::HealthReport;
 use crate::shard::follower::is_table_damage;
 
@@ -86,11 +86,16 @@ impl HealthMonitor {
                 let Some(monitor) = monitor.upgrade() else { return };
                 monitor.send(tick.is_multiple_of(SLOW_TICKS));
                 monitor.tick.set();
+                let pause = monitor.until_tick();
                 drop(monitor);
-                sleeper.sleep(TICK).await;
+                sleeper.sleep(pause).await;
             }
         };
         executor.spawn(TaskClass::Foreground, Box::pin(report));
+    }
+
+    pub(super) fn until_tick(&self) -> Duration {
+        until_next_period(&*self.clock, TICK)
     }
 
     /// Consumes a frame if it is a health report. Other frames are for Raft.

@@ -11,7 +11,7 @@ use corering_base::ids::ShardId;
 use corering_raft::{LogIndex, RaftStatus, ReplicaId};
 
 use super::leader::LeaderContext;
-use super::monitor::{HealthMonitor, SLOW_TICKS, TICK};
+use super::monitor::{HealthMonitor, SLOW_TICKS};
 use super::repair::{self, RepairStep};
 use super::space::{Admission, QuotaLimit};
 use crate::shard::table_manager::disk_budget::DiskBudget;
@@ -51,7 +51,7 @@ impl Supervisor {
     /// Runs until this replica loses leadership.
     pub(super) async fn run(mut self) {
         for tick in 0u64.. {
-            self.context.executor.sleep(TICK).await;
+            self.context.executor.sleep(self.monitor.until_tick()).await;
             let status = self.context.group.status();
             if status.term != self.context.term || status.leader != Some(status.id) {
                 break;

@@ -151,12 +151,17 @@ impl NodeState {
         self.group_time_term.is_some() && self.group_time_term == self.raft.leader_term()
     }
 
-    /// The parts of the state whose change wakes waiters.
-    fn observable(&self) -> (Term, Option<ReplicaId>, [LogIndex; 2], [bool; 3], Option<u64>) {
+    /// The parts of the state whose change wakes waiters and the event consumer.
+    fn observable(&self) -> (Term, Option<ReplicaId>, [LogIndex; 2], [bool; 4], Option<usize>) {
         let raft = &self.raft;
-        let quorum_acked = raft.leader_state().map(LeaderState::quorum_acked_round);
-        let states = [raft.is_ready_to_propose(), raft.needs_snapshot(), self.has_group_time()];
-        (raft.term(), raft.leader(), [raft.commit_index(), raft.durable_index()], states, quorum_acked)
+        let needing_snapshot = raft.leader_state().map(|leader_state| leader_state.needing_snapshot().count());
+        let states = [raft.is_ready_to_propose(), raft.needs_snapshot(), self.has_group_time(), self.is_stopped()];
+        (raft.term(), raft.leader(), [raft.commit_index(), raft.durable_index()], states, needing_snapshot)
+    }
+
+    /// Its change wakes only the waiters, because no event depends on it.
+    fn quorum_acked_round(&self) -> Option<u64> {
+        self.raft.leader_state().map(LeaderState::quorum_acked_round)
     }
 }
 
@@ -376,7 +381,7 @@ impl NodeShared {
     /// Runs `f` on the state, then sends the resulting messages and wakes the affected tasks.
     fn update<T>(&self, f: impl FnOnce(&mut NodeState, u64) -> T) -> T {
         let mut state = self.state.lock();
-        let (before, deadline) = (state.observable(), state.raft.next_tick_at());
+        let (before, acked, deadline) = (state.observable(), state.quorum_acked_round(), state.raft.next_tick_at());
         let now = self.clock.boot_ns();
         let value = f(&mut state, now);
         if !state.has_group_time() {
@@ -388,7 +393,8 @@ impl NodeShared {
         let has_changed = state.observable() != before;
         let (has_write, has_reads, is_sooner) =
             (state.raft.has_pending_write(), state.raft.has_disk_reads(), state.raft.next_tick_at() < deadline);
-        let waiters = if has_changed { std::mem::take(&mut state.waiters) } else { Vec::new() };
+        let wakes_waiters = has_changed || state.quorum_acked_round() != acked;
+        let waiters = if wakes_waiters { std::mem::take(&mut state.waiters) } else { Vec::new() };
         drop(state);
         self.flush_outbox();
         if has_write {

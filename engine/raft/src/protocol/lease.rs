@@ -7,7 +7,7 @@
 use corering_base::canary::{Canary, planted};
 
 use super::leader::Follower;
-use super::{Consensus, Message};
+use super::{Consensus, Message, next_multiple};
 use crate::{RaftError, ReplicaId, Term};
 
 impl Consensus {
@@ -20,8 +20,9 @@ impl Consensus {
         let durable_index = self.durable_index();
         let Some(leader_state) = &mut self.leader_state else { return 0 };
         leader_state.heartbeat_round = now.max(leader_state.heartbeat_round + 1);
-        leader_state.next_heartbeat_at = now
-            + leader_state.followers.values().map(|peer| peer.heartbeat_interval).fold(heartbeat_interval, u64::min);
+        let interval =
+            leader_state.followers.values().map(|peer| peer.heartbeat_interval).fold(heartbeat_interval, u64::min);
+        leader_state.next_heartbeat_at = next_multiple(now, interval);
         let (sent_at, needed_after) = (leader_state.heartbeat_round, leader_state.needed_after().min(durable_index));
         let heartbeats = leader_state.followers.iter().map(|(id, peer)| {
             (

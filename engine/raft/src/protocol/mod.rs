@@ -31,7 +31,7 @@ pub use leader::LeaderState;
 pub use log::{Entry, Payload, RaftLog};
 pub use message::Message;
 pub use state::{HardState, WriteRequest};
-pub use timeouts::Timeouts;
+pub use timeouts::{Timeouts, next_multiple};
 pub use upgrade::UPGRADE_IN_PROGRESS;
 
 use corering_base::canary::{Canary, planted};
@@ -158,7 +158,7 @@ impl Consensus {
 
     /// When [`Consensus::tick`] must be called next.
     pub fn next_tick_at(&self) -> u64 {
-        let latest = self.timer.ticked_at() + self.timeouts.heartbeat_interval;
+        let latest = next_multiple(self.timer.ticked_at(), self.timeouts.heartbeat_interval);
         match &self.leader_state {
             Some(leader_state) => leader_state.next_heartbeat_at.min(latest),
             None if self.is_quarantined => latest,

@@ -4,6 +4,12 @@ use corering_base::canary::{Canary, planted};
 
 pub(super) const MS: u64 = 1_000_000;
 
+/// The first multiple of `period` after `now`. Timers that use it expire together, so a thread wakes
+/// once for all its groups.
+pub fn next_multiple(now: u64, period: u64) -> u64 {
+    (now + 1).next_multiple_of(period)
+}
+
 /// A group's timeouts, in nanoseconds. All derive from the failover time, within which a dead leader
 /// is replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

@@ -25,6 +25,7 @@ pub use self::level::{Freshness, ReadLevel};
 pub(super) use self::publisher::Publisher;
 pub use self::reader::FollowerReader;
 use super::format::read_index::ReadFrame;
+use super::until_next_period;
 
 /// A follower without readers advances its watermark at this interval.
 const IDLE_TICK: Duration = Duration::from_millis(100);
@@ -51,7 +52,8 @@ impl ReplicaReads {
     pub fn start(self: &Arc<Self>, executor: &Rc<dyn Executor>) {
         let (reads, sleeper) = (Arc::downgrade(self), Rc::clone(executor));
         let tick = async move {
-            while let Some(interval) = reads.upgrade().map(move |reads| reads.tick()) {
+            while let Some(interval) = reads.upgrade().map(move |reads| until_next_period(&*reads.clock, reads.tick()))
+            {
                 sleeper.sleep(interval).await;
             }
         };
