@@ -2,12 +2,14 @@
 //!
 //! Guards: a command runs only at a confirmed leader with exactly the slots that it names (law 18).
 
+use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use corering_groups::{CallError, CallResult, Draft, GroupId, Groups, Leader, Participant, Transaction};
 
 use super::part::Part;
+use super::pieces::{self, Pieces};
 use super::{Command, Commands, Group, decode, unavailable};
 use crate::engine::prepared::{Decision, Prepare};
 use crate::engine::runtime::{Executor, LocalFuture};
@@ -17,26 +19,13 @@ use crate::server::session::Encoded;
 use crate::status::corering_status::*;
 use crate::{Error, Result};
 
-/// Short enough not to delay the Raft messages on the same connection.
-const PIECE_LEN: usize = 2 << 20;
+/// Follows each reply, whose own last byte could be taken for the mark of a piece.
+const END: u8 = 0;
 
-/// Runs one command in each of some groups, all at once. Commands and replies may have any length.
-pub(super) async fn send(txn: &mut Transaction, mut commands: Vec<(GroupId, Vec<u8>)>) -> Result<Vec<Encoded>> {
-    for (group, command) in commands.iter_mut().filter(|(_, command)| command.len() > PIECE_LEN) {
-        for bytes in command.chunks(PIECE_LEN) {
-            txn.run(vec![(*group, Command::Piece { bytes, is_last: false }.to_wire())]).await?;
-        }
-        *command = Command::Piece { bytes: &[], is_last: true }.to_wire();
-    }
-    let (groups, mut replies) = (Vec::from_iter(commands.iter().map(|(group, _)| *group)), Vec::new());
-    for (group, mut reply) in groups.into_iter().zip(txn.run(commands).await?) {
-        // The last byte of each piece says whether another follows.
-        while reply.pop() == Some(1) {
-            reply.append(&mut txn.run(vec![(group, Command::Fetch.to_wire())]).await?[0]);
-        }
-        replies.push(decode(&reply)?);
-    }
-    Ok(replies)
+/// Runs one command in each of some groups, all at once.
+pub(super) async fn send(txn: &mut Transaction, commands: Vec<(GroupId, Vec<u8>)>) -> Result<Vec<Encoded>> {
+    let replies = pieces::run(txn, commands).await?;
+    replies.iter().map(|reply| decode(reply.strip_suffix(&[END]).ok_or_else(Error::malformed)?)).collect()
 }
 
 /// Adds these commands to those of another participant.
@@ -65,14 +54,13 @@ impl Participant for Drafts {
     }
 
     fn new_draft_for(&self, command: &[u8]) -> Box<dyn Draft> {
-        if !Command::is_one(command) {
+        if !Command::is_one(pieces::start_of(command)) {
             return self.other.new_draft();
         }
         Box::new(PartDraft {
             drafts: self.clone(),
             part: None,
-            received: Vec::new(),
-            unsent: Vec::new(),
+            pieces: Pieces::default(),
             results: UpdateResults::default(),
             publishes_events: false,
         })
@@ -82,33 +70,19 @@ impl Participant for Drafts {
 struct PartDraft {
     drafts: Drafts,
     part: Option<Part>,
-    received: Vec<u8>,
-    /// The remaining pieces of the reply, the last one first.
-    unsent: Vec<Vec<u8>>,
+    pieces: Pieces,
     results: UpdateResults,
     publishes_events: bool,
 }
 
 impl PartDraft {
     async fn receive(&mut self, bytes: &[u8], executor: &dyn Executor) -> Encoded {
-        let reply = match Command::from_wire(bytes).ok_or_else(Error::malformed)? {
-            Command::Fetch => None,
-            Command::Piece { bytes, is_last } => {
-                self.received.extend(bytes);
-                if !is_last {
-                    return Ok(Vec::new());
-                }
-                let whole = std::mem::take(&mut self.received);
-                Some(self.execute(Command::from_wire(&whole).ok_or_else(Error::malformed)?, executor).await?)
-            }
-            command => Some(self.execute(command, executor).await?),
+        let whole = match self.pieces.receive(bytes) {
+            ControlFlow::Continue(whole) => whole,
+            ControlFlow::Break(reply) => return Ok(reply),
         };
-        if let Some(reply) = reply {
-            self.unsent = reply.to_wire().chunks(PIECE_LEN).rev().map(<[u8]>::to_vec).collect();
-        }
-        let mut piece = self.unsent.pop().ok_or_else(Error::malformed)?;
-        piece.push((!self.unsent.is_empty()).into());
-        Ok(piece)
+        let reply = self.execute(Command::from_wire(&whole).ok_or_else(Error::malformed)?, executor).await?;
+        Ok(self.pieces.send((reply, END).to_wire()))
     }
 
     /// The outer error ends the transaction, and the inner one only fails the command.
@@ -116,7 +90,6 @@ impl PartDraft {
         let group = self.drafts.group()?;
         group.client().let_in().await?;
         let result = match command {
-            Command::Piece { .. } | Command::Fetch => Err(Error::malformed()),
             Command::Step { slots, .. } | Command::Query { slots, .. } if slots != group.slots() => {
                 return Err(unavailable());
             }

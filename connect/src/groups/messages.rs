@@ -22,16 +22,12 @@ message! {
     pub enum Command<'a> {
         20 => Step { slots: SlotRange, context: StepContext, step: &'a [u8] },
         21 => Query { slots: SlotRange, query: &'a [u8] },
-        /// A piece of a command that is too long for one frame.
-        22 => Piece { bytes: &'a [u8], is_last: bool },
-        /// Asks for the next piece of a reply.
-        23 => Fetch,
     }
 }
 
 impl Command<'_> {
     pub(super) fn is_one(bytes: &[u8]) -> bool {
-        matches!(bytes, [20..=23, ..])
+        matches!(bytes, [20 | 21, ..])
     }
 }
 

@@ -11,6 +11,7 @@ mod draft;
 mod each_group;
 mod messages;
 mod part;
+pub mod pieces;
 mod reads;
 mod span;
 

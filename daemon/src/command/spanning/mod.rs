@@ -9,7 +9,6 @@ mod interactive;
 pub mod library;
 pub mod participant;
 mod parts;
-mod pieces;
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

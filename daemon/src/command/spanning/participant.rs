@@ -6,6 +6,8 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use corering_connect::groups::pieces::{self, Pieces};
+use corering_engine::options::BATCH_BYTES_MAX;
 use corering_engine::prepared::Prepare;
 use corering_engine::runtime::{Executor, LocalFuture};
 use corering_engine::{Error, Keyspace, Pending, SessionKey};
@@ -15,7 +17,7 @@ use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::services::KeyspaceServices;
 use corering_exec::watched::WatchedKey;
-use corering_groups::{CallError, CallResult, Draft, Leader, Participant};
+use corering_groups::{CallError, CallResult, Draft, GroupId, Leader, Participant, Transaction};
 use corering_resp::{Protocol, Request};
 
 use super::{CONFLICT, is_conflict};
@@ -61,6 +63,18 @@ impl Message {
         }
         .to_bytes()
     }
+}
+
+fn check_len(bytes: &[u8]) -> CallResult<()> {
+    const TOO_LONG: &str =
+        "a value that passes between groups must be below 128 MiB: give the keys the same {hash tag}";
+    (bytes.len() <= BATCH_BYTES_MAX).then_some(()).ok_or_else(|| CallError::Failed(TOO_LONG.to_owned()))
+}
+
+/// Runs one encoded [`Message`] in each of some groups, all at once.
+pub(super) async fn send(txn: &mut Transaction, messages: Vec<(GroupId, Vec<u8>)>) -> CallResult<Vec<Vec<u8>>> {
+    messages.iter().try_for_each(|(_, message)| check_len(message))?;
+    pieces::run(txn, messages).await
 }
 
 /// The content, followed by a byte for the kind.
@@ -153,7 +167,7 @@ struct CommandDraft {
     leader: Weak<Leader>,
     ctx: CommandContext,
     attempt: ScriptAttempt,
-    pieces: super::pieces::Pieces,
+    pieces: Pieces,
 }
 
 impl CommandDraft {
@@ -183,7 +197,7 @@ impl CommandDraft {
 impl Draft for CommandDraft {
     fn run<'a>(&'a mut self, bytes: &'a [u8], executor: &'a dyn Executor) -> LocalFuture<'a, CallResult> {
         Box::pin(async move {
-            let bytes = match self.pieces.receive(bytes)? {
+            let bytes = match self.pieces.receive(bytes) {
                 ControlFlow::Continue(whole) => whole,
                 ControlFlow::Break(reply) => return Ok(reply),
             };
@@ -198,7 +212,9 @@ impl Draft for CommandDraft {
                 (message.keyspace, message.is_script, message.lock_session);
             ctx.protocol = if message.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
             let request = message.command.iter().next().ok_or_else(malformed)?;
-            self.run_command(request, executor).await.and_then(|reply| self.pieces.send(reply))
+            self.run_command(request, executor)
+                .await
+                .and_then(|reply| check_len(&reply).map(|()| self.pieces.send(reply)))
         })
     }
 

@@ -106,7 +106,8 @@ impl Spanning {
         let own = GroupId::of(self.own);
         let remote =
             parts.iter().filter(|(group, _)| *group != own).map(|(group, part)| (*group, Message::command(ctx, *part)));
-        let mut replies = super::pieces::run(&mut self.txn, remote.collect()).await.map_err(command_error)?.into_iter();
+        let mut replies =
+            super::participant::send(&mut self.txn, remote.collect()).await.map_err(command_error)?.into_iter();
         let mut responses = Vec::new();
         for (group, part) in parts {
             responses.push(match *group == own {

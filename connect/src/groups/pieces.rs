@@ -6,12 +6,12 @@
 //! ```
 //!
 //! Guards: each piece is a step of the draft, so its token keeps them in order and each once.
+//! Leaves to the caller: a limit for the whole length.
 
 use std::borrow::Cow;
 use std::ops::ControlFlow;
 
-use corering_engine::options::BATCH_BYTES_MAX;
-use corering_groups::{CallError, CallResult, GroupId, Transaction};
+use corering_groups::{CallResult, GroupId, Transaction};
 
 /// Short enough not to delay the Raft messages on the same connection.
 const PIECE_LEN: usize = 1 << 20;
@@ -21,19 +21,14 @@ const LAST: u8 = 41;
 const FETCH: u8 = 42;
 const CONTINUED: u8 = b'&';
 
-fn check_len(len: usize) -> CallResult<()> {
-    let too_long = || {
-        CallError::Failed(
-            "a value that passes between groups must be below 128 MiB: give the keys the same {hash tag}".to_owned(),
-        )
-    };
-    (len <= BATCH_BYTES_MAX).then_some(()).ok_or_else(too_long)
+/// The start of a draft's first command, which may be a piece.
+pub(super) fn start_of(bytes: &[u8]) -> &[u8] {
+    bytes.strip_prefix(&[MORE]).unwrap_or(bytes)
 }
 
-/// Like [`Transaction::run`], for commands and replies of any allowed length.
+/// Like [`Transaction::run`], for commands and replies of any length.
 pub async fn run(txn: &mut Transaction, mut commands: Vec<(GroupId, Vec<u8>)>) -> CallResult<Vec<Vec<u8>>> {
     for (group, command) in commands.iter_mut().filter(|(_, command)| command.len() > PIECE_LEN) {
-        check_len(command.len())?;
         let (first, last) = command.split_at(command.len() - PIECE_LEN);
         for piece in first.chunks(PIECE_LEN) {
             txn.run(vec![(*group, [&[MORE], piece].concat())]).await?;
@@ -60,10 +55,9 @@ pub struct Pieces {
 
 impl Pieces {
     /// Continues with a whole message, or breaks with the reply to a piece.
-    pub fn receive<'a>(&mut self, bytes: &'a [u8]) -> CallResult<ControlFlow<Vec<u8>, Cow<'a, [u8]>>> {
-        Ok(match bytes {
+    pub fn receive<'a>(&mut self, bytes: &'a [u8]) -> ControlFlow<Vec<u8>, Cow<'a, [u8]>> {
+        match bytes {
             [kind @ (MORE | LAST), piece @ ..] => {
-                check_len(self.command.len() + piece.len())?;
                 self.command.extend_from_slice(piece);
                 if *kind == MORE {
                     ControlFlow::Break(Vec::new())
@@ -73,14 +67,13 @@ impl Pieces {
             }
             [FETCH] => ControlFlow::Break(self.next_piece()),
             whole => ControlFlow::Continue(whole.into()),
-        })
+        }
     }
 
     /// Returns a reply, or its first piece.
-    pub fn send(&mut self, reply: Vec<u8>) -> CallResult {
-        check_len(reply.len())?;
+    pub fn send(&mut self, reply: Vec<u8>) -> Vec<u8> {
         (self.reply, self.sent) = (reply, 0);
-        Ok(self.next_piece())
+        self.next_piece()
     }
 
     fn next_piece(&mut self) -> Vec<u8> {
