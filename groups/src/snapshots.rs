@@ -71,7 +71,7 @@ impl Groups {
             let mut requests = vec![waiting.receive().await];
             leader.await_next_pause(executor).await;
             add_waiting(&mut requests).await;
-            let result = self.capture_all(&requests, executor).await;
+            let result = self.capture_for(&requests, executor).await;
             if planted(Canary::ShareEarlierCapture) {
                 add_waiting(&mut requests).await;
             }
@@ -81,7 +81,7 @@ impl Groups {
         }
     }
 
-    async fn capture_all(&self, requests: &[SnapshotRequest], executor: &dyn Executor) -> CallResult {
+    async fn capture_for(&self, requests: &[SnapshotRequest], executor: &dyn Executor) -> CallResult {
         let map = Some(self.slot_map()).filter(|map| map.is_complete());
         let ranges = map.map(|map| map.ranges().to_vec()).ok_or(CallError::Unavailable)?;
         let groups = Vec::from_iter(ranges.iter().copied().map(GroupId::of));

@@ -15,6 +15,7 @@ use crate::engine::prepared::{Decision, Prepare};
 use crate::engine::runtime::{Executor, LocalFuture};
 use crate::engine::wire::Wire;
 use crate::engine::{self, Pending, UpdateResults};
+use crate::server::open_transactions::OpenTransactions;
 use crate::server::session::Encoded;
 use crate::status::corering_status::*;
 use crate::{Error, Result};
@@ -34,17 +35,24 @@ pub struct Drafts {
     groups: Weak<Groups>,
     leader: Weak<Leader>,
     commands: Arc<dyn Commands>,
+    transactions: Arc<OpenTransactions>,
     other: Arc<dyn Participant>,
 }
 
 impl Drafts {
-    pub fn new(Group { groups, leader, commands }: Group, other: impl Participant + 'static) -> Drafts {
-        Drafts { groups: Arc::downgrade(&groups), leader: Arc::downgrade(&leader), commands, other: Arc::new(other) }
+    pub fn new(Group { groups, leader, commands, transactions }: Group, other: impl Participant + 'static) -> Drafts {
+        Drafts {
+            groups: Arc::downgrade(&groups),
+            leader: Arc::downgrade(&leader),
+            commands,
+            transactions,
+            other: Arc::new(other),
+        }
     }
 
     fn group(&self) -> engine::Result<Group> {
         let (groups, leader) = self.groups.upgrade().zip(self.leader.upgrade()).ok_or(engine::Error::Closed)?;
-        Ok(Group { groups, leader, commands: Arc::clone(&self.commands) })
+        Ok(Group { groups, leader, commands: Arc::clone(&self.commands), transactions: Arc::clone(&self.transactions) })
     }
 }
 
@@ -81,8 +89,10 @@ impl PartDraft {
             ControlFlow::Continue(whole) => whole,
             ControlFlow::Break(reply) => return Ok(reply),
         };
-        let reply = self.execute(Command::from_wire(&whole).ok_or_else(Error::malformed)?, executor).await?;
-        Ok(self.pieces.send((reply, END).to_wire()))
+        let command = Command::from_wire(&whole).ok_or_else(Error::malformed)?;
+        let mut reply = self.execute(command, executor).await?.to_wire();
+        reply.push(END);
+        Ok(self.pieces.send(reply))
     }
 
     /// The outer error ends the transaction, and the inner one only fails the command.

@@ -6,18 +6,19 @@ use std::time::Duration;
 
 use corering_groups::{GroupId, OutsideDecision, Transaction, join_all, timeout};
 
-use super::{Command, Group, Query, Retries, decode, is_unavailable};
+use super::{Command, Group, Query, Retries, decode, is_unavailable, unavailable};
 use crate::engine::prepared::{Decision, PreparedInfo};
 use crate::engine::runtime::Executor;
 use crate::engine::wire::Wire;
 use crate::engine::{CommitTs, Fate, SessionId, TransactionId};
+use crate::server::open_transactions::TxStatus;
 use crate::server::session::{Encoded, encoded};
 use crate::service::{CacheOp, QueueOp, Reply, SagaOp, ServiceOp};
 use crate::stats::corering_stats;
 use crate::status::corering_status::*;
 use crate::{Error, Result};
 
-const SESSION_END_POLL: Duration = Duration::from_millis(5);
+const END_POLL: Duration = Duration::from_millis(5);
 
 fn in_doubt(error: Error) -> Error {
     if is_unavailable(&error) { Error::unknown(error) } else { error }
@@ -38,7 +39,19 @@ impl Group {
                 self.await_resolves(executor).await;
                 encoded(op.prepare()?.start(client, Duration::ZERO, None).0.await?)
             }
-            Query::Fate { id } => encoded(client.fate(id).await?),
+            Query::Fate { id } => {
+                // This call may have overtaken the commit, which travels on another connection.
+                let ended = async {
+                    while self.transactions.may_commit(id) {
+                        executor.sleep(END_POLL).await;
+                    }
+                };
+                timeout(executor, self.groups.failover_timeout(), ended).await;
+                match self.transactions.finalize_outcome(id) {
+                    TxStatus::Committing => Err(unavailable()),
+                    TxStatus::Ended => encoded(client.fate(id).await?),
+                }
+            }
             Query::Prepared => encoded(client.prepared().await?),
             Query::RollbackPrepared { name } => encoded(client.rollback_prepared(name).await?),
             Query::CommitPrepared { name, publishes_events } => {
@@ -57,7 +70,7 @@ impl Group {
             Query::AwaitSessionEnd { id } => {
                 let ended = async {
                     while client.is_session_stored(id)? {
-                        executor.sleep(SESSION_END_POLL).await;
+                        executor.sleep(END_POLL).await;
                     }
                     encoded(())
                 };

@@ -29,6 +29,7 @@ use crate::engine::services::Call;
 use crate::engine::slots::SlotRange;
 use crate::engine::wire::Wire;
 use crate::engine::{self, Client, SessionKey, Tx};
+use crate::server::open_transactions::OpenTransactions;
 use crate::status::corering_status::{self, *};
 use crate::{Error, Result};
 
@@ -46,6 +47,7 @@ pub struct Group {
     pub groups: Arc<Groups>,
     pub leader: Arc<Leader>,
     pub commands: Arc<dyn Commands>,
+    pub transactions: Arc<OpenTransactions>,
 }
 
 impl Group {

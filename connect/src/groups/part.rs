@@ -178,6 +178,8 @@ impl Part {
 
     /// Returns a page, and whether the range ends with it.
     fn scan(&mut self, range: ScanRange, keys_only: bool, len: usize) -> Result<(Vec<Entry>, bool)> {
+        // Also if the range is refused, because the coordinator now counts it as pinned.
+        self.tx.pin(None);
         let cursor = self.tx.cursor(range)?;
         let (mut cursor, mut entries, mut bytes) = (if keys_only { cursor.keys_only() } else { cursor }, Vec::new(), 0);
         while entries.len() < len.clamp(1, ROWS_PER_STEP) && bytes < PAGE_BYTES {

@@ -81,13 +81,13 @@ impl Span {
         Ok(self.home.tx.rollback()?)
     }
 
-    pub(super) fn abort(&mut self, error: Error) -> Error {
+    pub(crate) fn abort(&mut self, error: Error) -> Error {
         // It may have ended already.
         let _ = self.rollback();
         error
     }
 
-    pub(super) fn check_open(&mut self) -> Result<()> {
+    pub(crate) fn check_open(&mut self) -> Result<()> {
         self.home.tx.check_open().map_err(|error| self.abort(error.into()))
     }
 

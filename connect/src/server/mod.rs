@@ -10,6 +10,7 @@ mod access;
 mod execute;
 mod in_group;
 mod locks;
+pub mod open_transactions;
 mod over_groups;
 mod reads;
 pub(crate) mod session;
@@ -189,6 +190,7 @@ async fn supervise(session: &Session) {
     let silent = async {
         while session.silent_seconds.get() < SILENT_SECONDS_MAX {
             session.executor.sleep(Duration::from_secs(1)).await;
+            session.group.as_ref().inspect(|_| session.expire_spans());
             session.silent_seconds.update(|seconds| if session.has_waits() { seconds + 1 } else { 0 });
         }
     };

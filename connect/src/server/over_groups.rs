@@ -1,14 +1,18 @@
 //! A connection's transactions, snapshots and cursors in a cluster with several groups. Each is a
 //! [`Span`]; that of a snapshot is read-only.
+//!
+//! Guards: a transaction ends in all groups at its timeout, and cannot commit once its outcome was reported.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::open_transactions::OpenTransactions;
 use super::session::{Encoded, Session, encoded};
 use crate::engine::pending::pending;
 use crate::engine::services::barrier::Verdict;
-use crate::engine::{Pending, TransactionOptions};
+use crate::engine::{self, Pending, TransactionId, TransactionOptions, TxError};
 use crate::groups::{Group, MergedCursor, Span, is_unavailable};
 use crate::protocol::{CursorOptions, Header, Request, Source, TxOp};
 use crate::status::corering_status::*;
@@ -20,11 +24,43 @@ struct OpenSpan {
     /// Resolves when the latest call has finished.
     last_call: Cell<Option<Pending<()>>>,
     is_snapshot: bool,
+    /// Until a transaction has ended.
+    registration: RefCell<Option<Registration>>,
+    /// Why it has ended between two calls.
+    unreported: Cell<Option<Error>>,
+}
+
+struct Registration(Arc<OpenTransactions>, TransactionId);
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.0.remove(self.1);
+    }
 }
 
 impl OpenSpan {
-    fn new(span: Span, is_snapshot: bool) -> OpenSpan {
-        OpenSpan { span: Cell::new(Some(Box::new(span))), last_call: Cell::default(), is_snapshot }
+    /// A snapshot has no registration.
+    fn new(span: Span, registration: Option<Registration>) -> OpenSpan {
+        OpenSpan {
+            span: Cell::new(Some(Box::new(span))),
+            last_call: Cell::default(),
+            is_snapshot: registration.is_none(),
+            registration: registration.into(),
+            unreported: Cell::default(),
+        }
+    }
+
+    fn put_back(&self, mut span: Box<Span>) {
+        self.registration.borrow_mut().take_if(|_| !span.own_part().is_open());
+        self.span.set(Some(span));
+    }
+
+    async fn finish(&self, span: &mut Span, name: Option<&[u8]>, header: Header) -> Encoded {
+        if self.registration.borrow().as_ref().is_some_and(|Registration(all, id)| !all.start_commit(*id)) {
+            let how = "its outcome was queried before its commit arrived";
+            return Err(span.abort(engine::Error::Tx(TxError::Ended { how }).into()));
+        }
+        encoded(span.finish(name, Some(header.receipt())).await?)
     }
 
     /// Runs calls one at a time, in order. Must not be cancelled.
@@ -40,10 +76,11 @@ impl OpenSpan {
             {
                 Error::disconnected("the snapshot or iterator ended with the leader of a group; begin a new one")
             }
+            CORERING_ERROR_TRANSACTION_ENDED => self.unreported.take().unwrap_or(error),
             _ if !self.is_snapshot && is_unavailable(&error) => Error { status: CORERING_ERROR_CONFLICT, ..error },
             _ => error,
         });
-        self.span.set(Some(span));
+        self.put_back(span);
         completer.complete(Ok(()));
         result
     }
@@ -59,6 +96,17 @@ impl Session {
         self.object(object).map_err(|_| super::transactions::lost())
     }
 
+    /// Ends the idle transactions that cannot commit any more. An engine takes their key locks away only
+    /// for a waiter, and a commit over groups does not wait.
+    pub fn expire_spans(&self) {
+        for open in self.objects_of_type::<OpenSpan>().iter().filter(|open| open.registration.borrow().is_some()) {
+            if let Some(mut span) = open.span.take() {
+                open.unreported.set(span.check_open().err());
+                open.put_back(span);
+            }
+        }
+    }
+
     /// Rolls back a transaction whose cursors are still open.
     pub async fn free_span(&self, object: u64) {
         if let Some(open) = self.open_transaction(object).ok().filter(|open| !open.is_snapshot) {
@@ -70,14 +118,14 @@ impl Session {
     pub async fn snapshot_of_all(&self, group: &Group, header: Header) -> Encoded {
         let mut span = self.own_span(group, true)?;
         let versions = span.pin_all(true).await?;
-        self.insert(header.id, OpenSpan::new(span, true))?;
+        self.insert(header.id, OpenSpan::new(span, None))?;
         encoded(versions)
     }
 
     pub async fn cursor_over_all(&self, group: &Group, header: Header, options: CursorOptions) -> Encoded {
         let mut span = self.own_span(group, true)?;
         span.pin_all(false).await?;
-        self.add_cursor(header, Rc::new(OpenSpan::new(span, true)), options)
+        self.add_cursor(header, Rc::new(OpenSpan::new(span, None)), options)
     }
 
     fn add_cursor(&self, header: Header, span: Rc<OpenSpan>, options: CursorOptions) -> Encoded {
@@ -91,7 +139,9 @@ impl Session {
                 let mut span = Span::begin(group, &self.executor, options)?;
                 late.inspect(|late| span.own_part().adopt(late.id, late.age));
                 let identity = (span.own_part().id(), span.own_part().number());
-                self.insert(header.id, OpenSpan::new(span, false))?;
+                group.transactions.insert(identity.0);
+                let registration = Registration(Arc::clone(&group.transactions), identity.0);
+                self.insert(header.id, OpenSpan::new(span, Some(registration)))?;
                 encoded(identity)
             }
             (_, Request::Page { object, page }) => {
@@ -159,9 +209,10 @@ impl Session {
             TxOp::RollbackTo { savepoint } => encoded(span.rollback_to(savepoint).await?),
             TxOp::Release { savepoint } => encoded(span.release(savepoint).await?),
             TxOp::Usage => encoded(span.usage().await?),
+            TxOp::Rollback if open.unreported.take().is_some() => encoded(()),
             TxOp::Rollback => encoded(span.rollback()?),
-            TxOp::Commit => encoded(span.finish(None, Some(header.receipt())).await?),
-            TxOp::Prepare { name } => encoded(span.finish(Some(name), Some(header.receipt())).await?),
+            TxOp::Commit => open.finish(span, None, header).await,
+            TxOp::Prepare { name } => open.finish(span, Some(name), header).await,
         };
         open.with(run).await
     }

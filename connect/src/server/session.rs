@@ -223,6 +223,10 @@ impl Session {
         self.in_flight.get().0 <= self.waits.borrow().len() && self.output.borrow().is_empty()
     }
 
+    pub fn objects_of_type<T: 'static>(&self) -> Vec<Rc<T>> {
+        self.objects.borrow().values().filter_map(|object| Rc::clone(object).downcast().ok()).collect()
+    }
+
     pub fn slots_end(&self) -> u16 {
         self.slots.get().map_or(engine::slots::SLOTS, SlotRange::end)
     }

@@ -12,6 +12,7 @@ use corering_cluster::access::{Access, ClientService};
 use corering_cluster::control::{ControlEvent, ControlSender};
 use corering_cluster::forwarding::LinkOrigin;
 use corering_cluster::status::Cluster;
+use corering_connect::server::open_transactions::OpenTransactions;
 use corering_engine::{Engine, Error, ShardId};
 use corering_exec::config::Settings;
 use corering_exec::services::{Audience, Host, KeyspaceServices};
@@ -32,7 +33,6 @@ use super::replica::Replica;
 use super::saves::Saves;
 use super::stats::Stats;
 use super::tracking::Tracking;
-use super::transactions::OpenTransactions;
 use crate::logging::LevelHandle;
 
 /// The identity of one server run: its id, port and configuration file.
@@ -106,7 +106,7 @@ pub struct Shared {
     pub monitors: Monitors,
     pub wait_lines: super::wait_lines::WaitLines,
     pub replica: Replica,
-    pub transactions: OpenTransactions,
+    pub transactions: Arc<OpenTransactions>,
     /// The connections that `CALLS` has taken over.
     pub library_clients: corering_connect::server::Clients,
     /// The number of batches that each thread is running on this engine.
@@ -216,7 +216,7 @@ impl Shared {
             monitors: Monitors::default(),
             wait_lines: Default::default(),
             replica: Replica::default(),
-            transactions: OpenTransactions::default(),
+            transactions: Arc::default(),
             library_clients: Default::default(),
             running_batches: (0..server.thread_count).map(|_| CachePadded::default()).collect(),
             awaits_subscribers: AtomicBool::new(true),

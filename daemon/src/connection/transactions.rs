@@ -1,11 +1,9 @@
-//! Interactive transactions of connections, and the set of those open on this server.
+//! Interactive transactions of connections.
 //!
-//! Guards: a transaction ends with its connection or at its timeout, whatever its client does. A
-//! reported commit outcome is final, because an open transaction is doomed to roll back before its
-//! outcome is reported to another connection.
+//! Guards: a transaction ends with its connection or at its timeout, whatever its client does.
 
 use std::cell::RefCell;
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use corering_engine::services::Call;
@@ -32,60 +30,6 @@ pub const LOST: CommandError = CommandError::fixed("CONFLICT the transaction has
 const ABORTED_BY_QUERY: CommandError =
     CommandError::fixed("NOTX the transaction has ended: another connection ran TX.FATE on it; begin another");
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum TxState {
-    Open,
-    /// The commit is in progress.
-    Committing,
-    /// A client was told that the transaction did not commit.
-    Aborted,
-}
-
-/// The server's status of a transaction whose commit outcome is requested.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum TxStatus {
-    /// The transaction is not open, or can no longer commit. The database knows its outcome.
-    Ended,
-    Committing,
-}
-
-/// The open transactions of all connections.
-#[derive(Default)]
-pub struct OpenTransactions(Mutex<HashMap<TransactionId, TxState>>);
-
-impl OpenTransactions {
-    /// Makes a transaction's outcome final before it is reported. An open transaction can no longer
-    /// commit afterwards.
-    pub fn finalize_outcome(&self, id: TransactionId) -> TxStatus {
-        let mut states = self.0.lock();
-        match states.get_mut(&id) {
-            None => TxStatus::Ended,
-            Some(TxState::Committing) => TxStatus::Committing,
-            Some(state) => {
-                *state = TxState::Aborted;
-                TxStatus::Ended
-            }
-        }
-    }
-
-    fn is_aborted(&self, id: TransactionId) -> bool {
-        self.0.lock().get(&id) == Some(&TxState::Aborted)
-    }
-
-    /// Returns whether the transaction may commit. If so, it can no longer be aborted by an outcome
-    /// query.
-    fn start_commit(&self, id: TransactionId) -> bool {
-        let mut states = self.0.lock();
-        match states.get_mut(&id) {
-            Some(state @ TxState::Open) => {
-                *state = TxState::Committing;
-                true
-            }
-            Some(TxState::Committing | TxState::Aborted) | None => false,
-        }
-    }
-}
-
 /// Keeps a transaction in the set of open ones until it is dropped.
 struct Registration {
     shared: Arc<Shared>,
@@ -94,7 +38,7 @@ struct Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.shared.transactions.0.lock().remove(&self.id);
+        self.shared.transactions.remove(self.id);
     }
 }
 
@@ -258,7 +202,7 @@ impl Transactions {
         }
         let transaction = client.begin(options.clone())?;
         let id = transaction.id();
-        shared.transactions.0.lock().insert(id, TxState::Open);
+        shared.transactions.insert(id);
         let registration = Some(Registration { shared: Arc::clone(shared), id });
         let (notifications, savepoints) = (Vec::new(), Vec::new());
         lists.open.push(InteractiveTx {

@@ -9,7 +9,8 @@ use corering_connect::status::corering_status::*;
 use corering_connect::{Batch, ConnectOptions, Connection, Result, Transaction, Watch, Write};
 use corering_engine::replication::ReadLevel;
 use corering_engine::{
-    CommitTs, Expiry, Keyspace, ScanRange, Update, UpdateResult, Value, WatchKeys, WatchOptions, What, parse_integer,
+    CommitTs, Expiry, Fate, Keyspace, ScanRange, TransactionOptions, Update, UpdateResult, Value, WatchKeys,
+    WatchOptions, What, parse_integer,
 };
 
 use crate::cluster_groups::{TAGS, admin, expect, grow, text, three_nodes};
@@ -196,6 +197,45 @@ fn interactive_transactions_over_groups_reply_as_a_standalone_server_does() {
     expect(client, &lines);
 }
 
+#[test]
+fn a_reported_outcome_is_final_and_a_timeout_frees_the_keys_in_all_groups() {
+    let cluster = one_grown_node();
+    let db = connect(&cluster, "", ReadLevel::Strong);
+    let increment = || {
+        let tx = db.begin(Default::default()).unwrap();
+        TAGS.iter().for_each(|key| _ = tx.write(incr(key, 1, MAIN)).unwrap());
+        tx
+    };
+    let mut commits = 0;
+    for _ in 0..10 {
+        let tx = increment();
+        let commit = tx.commit();
+        let fate = db.fate(tx.id()).wait().unwrap();
+        assert_eq!(fate, commit.wait().map_or(Fate::NotCommitted, |it| Fate::Committed(it.version)));
+        commits += i64::from(fate != Fate::NotCommitted);
+    }
+    assert!(commits > 0);
+
+    let mut timeout = Duration::from_millis(250);
+    let idle = loop {
+        timeout *= 2;
+        let tx = db.begin(TransactionOptions { timeout, ..Default::default() }).unwrap();
+        match [b"a", b"b"].iter().try_for_each(|key| tx.get_for_update(COUNTERS, *key).wait().map(drop)) {
+            Ok(()) => break tx,
+            Err(error) => assert!(timeout < PATIENCE, "{error}"),
+        }
+    };
+    let late = increment();
+    assert_eq!(db.fate(late.id()).wait().unwrap(), Fate::NotCommitted);
+    assert_eq!(late.commit().wait().unwrap_err().status, CORERING_ERROR_TRANSACTION_ENDED);
+    assert_eq!(TAGS.map(|key| number(db.get(MAIN, key.as_bytes()).unwrap())), [commits; 4]);
+
+    let mut batch = Batch::default();
+    TAGS.iter().for_each(|key| _ = batch.push(&incr(key, 1, COUNTERS)));
+    until("the key locks are free", || db.write_batch(&batch, Vec::new(), Default::default()).wait().is_ok());
+    assert_eq!(idle.commit().wait().unwrap_err().status, CORERING_ERROR_TRANSACTION_TOO_OLD);
+}
+
 fn check_permissions(cluster: &Cluster) {
     Client::connect(cluster.port(0)).ok("ACL SETUSER app on >secret ~a +@all");
     let db = connect(cluster, "app:secret@", ReadLevel::Strong);
@@ -211,6 +251,11 @@ fn check_permissions(cluster: &Cluster) {
         db.commit_prepared("any").wait().err(),
     ];
     assert_eq!(refused.map(|error| error.map(|it| it.status)), [Some(CORERING_ERROR_DENIED); 6]);
+    // A data group's connection, and its transaction, end with the permission.
+    tx.put(MAIN, b"a", b"100").unwrap();
+    Client::connect(cluster.port(0)).ok("ACL SETUSER app resetkeys");
+    assert!(tx.commit().wait().is_err());
+    assert_eq!(db.get(MAIN, b"a").unwrap_err().status, CORERING_ERROR_DENIED);
 }
 
 #[test]

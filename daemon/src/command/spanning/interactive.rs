@@ -169,7 +169,11 @@ async fn step(session: &mut Session, span: &mut Span, name: &str, request: Reque
             let name = request.get(2);
             name.map_or(Ok(()), corering_engine::prepared::check_name).map_err(CommandError::from)?;
             session.transactions().with(id, InteractiveTx::start_commit)?;
-            name.is_none().then_some(span.finish(name, None).await?.version.0)
+            // Taken out, so that its timeout cannot end its registration during the commit.
+            let tx = session.transactions().take(id)?;
+            let finished = span.finish(name, None).await;
+            session.transactions().put_back(tx);
+            name.is_none().then_some(finished?.version.0)
         }
         _ => Err(crate::command::reach::UNSUPPORTED)?,
     };

@@ -23,7 +23,8 @@ pub fn group_of(shared: &Shared) -> Option<Group> {
     client.slots()?;
     // If it has not stopped by now, the root group's leader was this engine's.
     let leader = shared.group.clone().or_else(|| groups.root.leader().filter(|_| !shared.services.is_stopping()))?;
-    Some(Group { groups, leader, commands: Arc::new(Commands { client, services: Arc::clone(&shared.services) }) })
+    let commands = Arc::new(Commands { client, services: Arc::clone(&shared.services) });
+    Some(Group { groups, leader, commands, transactions: Arc::clone(&shared.transactions) })
 }
 
 /// Opens a data group's leader to the library. Returns its participant, which includes `commands`.

@@ -9,6 +9,7 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use corering_acl::{KeyPermission, KeyRequirement};
+use corering_connect::server::open_transactions::TxStatus;
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{
     Entry, Error, Expiry, Fate, Guard, Isolation, Keyspace, Kind, Pending, Savepoint, ScanRange, TransactionId,
@@ -23,7 +24,7 @@ use crate::command::lock::locks::parse_token;
 use crate::command::lock::sessions::{parse_hex, parse_millis};
 use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::connection::session::Session;
-use crate::connection::transactions::{InteractiveTx, LOST, TxStatus};
+use crate::connection::transactions::{InteractiveTx, LOST};
 
 /// Limited because an open transaction prevents old versions from being garbage-collected.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
