@@ -14,6 +14,8 @@ pub enum Canary {
     ShareEarlierCapture,
     /// A pause that has delayed requests is followed by the next at once.
     PauseWithoutGap,
+    /// A pause fails whenever a transaction has reserved a group.
+    YieldToReservations,
     /// Laws 18 and 27: splits and backups do not wait until the prepared transactions are resolved.
     IgnorePrepared,
     /// Law 23: a transaction without a decision counts as aborted while it is still running.

@@ -24,8 +24,10 @@ pub(crate) struct Gate {
     /// A split is coming. A prepare counts itself before it reads this.
     pub refuses_prepares: AtomicBool,
     pub prepares_in_flight: AtomicUsize,
-    /// Something has waited or was refused since the latest announcement.
-    pub has_delayed: AtomicBool,
+    /// When something first waited since the latest announcement, or zero.
+    pub first_delay_ns: AtomicU64,
+    /// A prepare or decision was refused since then.
+    pub has_refused: AtomicBool,
     pub announcement: crate::pause::Announcement,
     pub snapshots: crate::snapshots::Snapshots,
 }
@@ -44,19 +46,28 @@ impl Leader {
         self.hold_of(owner).is_some()
     }
 
+    fn admits(&self, owner: u64) -> bool {
+        !self.is_held() || self.is_held_by(owner)
+    }
+
+    /// For a caller that otherwise aborts.
     pub(crate) fn is_open_to(&self, owner: u64) -> bool {
-        self.record_admission(!self.is_held() || self.is_held_by(owner))
+        let is_open = self.admits(owner);
+        if !is_open {
+            self.gate.has_refused.store(true, SeqCst);
+        }
+        is_open
     }
 
     pub(crate) fn record_admission(&self, is_admitted: bool) -> bool {
         if !is_admitted {
-            self.gate.has_delayed.store(true, SeqCst);
+            _ = self.gate.first_delay_ns.compare_exchange(0, self.now_ns(), SeqCst, SeqCst);
         }
         is_admitted
     }
 
     pub(crate) async fn await_open(&self, owner: u64, executor: &dyn Executor) {
-        while !self.is_open_to(owner) {
+        while !self.record_admission(self.admits(owner)) {
             // Boxed, so that the future of each request stays small.
             Box::pin(self.await_release(executor)).await;
         }
@@ -66,6 +77,10 @@ impl Leader {
     pub(crate) fn hold_of(&self, owner: u64) -> Option<u64> {
         let current = self.gate.owner.lock();
         (*current == owner && self.is_held()).then(|| self.gate.until_ns.load(SeqCst))
+    }
+
+    pub(crate) fn last_holder(&self) -> u64 {
+        *self.gate.owner.lock()
     }
 
     pub(crate) fn is_preparing(&self) -> bool {

@@ -1,7 +1,7 @@
 //! Pauses all groups, so that each can take its part of one snapshot (docs/internals/remote-calls.md).
 //!
 //! Guards: a pause counts only if every group was held from before the first snapshot until after its
-//! own (law 27). Every step ends by itself. Pauses that delay anybody take at most a tenth of the time.
+//! own (law 27). Every step ends by itself. Pauses delay others for at most a tenth of the time.
 //! Leaves to the engine: a snapshot refuses the keys that are prepared for outside coordinators.
 
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::{CallError, CallResult, GroupId, Groups, Leader};
 /// The id in the record of an interactive transaction's part, unless an outside coordinator decides it.
 pub const UNIDENTIFIED: TransactionId = TransactionId(0);
 
-/// A pause that has delayed anybody is followed by a gap of this many times its length.
+/// A pause is followed by a gap of this many times the longest delay that it has caused.
 const GAP_FACTOR: u64 = 9;
 
 /// Whether it is worth waiting for.
@@ -35,16 +35,17 @@ fn is_decided_by_group(prepared: &PreparedInfo) -> bool {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PauseStep {
     /// Finish the interactive commits that this leader coordinates, and start no more. A hold would
-    /// abort them. Safety does not depend on this step.
+    /// abort them. Safety does not depend on this step. The reply says whether others have held the
+    /// group since the last pause.
     Announce,
     /// Admit no request, prepare or decision. The reply names the hold.
-    Hold,
-    /// The reply says whether this hold has lasted, and how long the pause was if it has delayed anybody.
+    Hold { awaits_holder: bool },
+    /// The reply says whether this hold has lasted, and for how long the pause has delayed anybody.
     Resume(u64),
 }
 
 wire_enums! {
-    PauseStep { 0 => Announce, 1 => Hold, 2 => Resume(hold) }
+    PauseStep { 0 => Announce, 1 => Hold { awaits_holder }, 2 => Resume(hold) }
 }
 
 #[derive(Default)]
@@ -71,11 +72,11 @@ impl Drop for RunningCommit {
 }
 
 impl Leader {
-    /// Waits for the end of an announced pause.
-    pub async fn start_commit(self: &Arc<Self>, executor: &dyn Executor) -> RunningCommit {
+    /// Waits for the end of an announced pause, unless that must wait for the reservation of `owner`.
+    pub(crate) async fn start_commit(self: &Arc<Self>, owner: u64, executor: &dyn Executor) -> RunningCommit {
         let try_start = || {
             let mut state = self.gate.announcement.0.lock();
-            (self.now_ns() >= state.until_ns).then(|| state.commits += 1)
+            (self.now_ns() >= state.until_ns || self.is_held_by(owner)).then(|| state.commits += 1)
         };
         while !self.record_admission(try_start().is_some()) {
             self.await_resume(executor).await;
@@ -127,16 +128,19 @@ impl Leader {
         let state = &self.gate.announcement.0;
         match step {
             PauseStep::Announce => {
-                {
-                    let (mut state, now_ns) = (state.lock(), self.now_ns());
-                    (state.owner, state.since_ns, state.until_ns) = (owner, now_ns, now_ns + time_ns);
-                    self.gate.has_delayed.store(false, SeqCst);
-                }
+                let last_owner = {
+                    let mut state = state.lock();
+                    state.since_ns = self.now_ns();
+                    state.until_ns = state.since_ns + time_ns;
+                    self.gate.has_refused.store(false, SeqCst);
+                    self.gate.first_delay_ns.store(0, SeqCst);
+                    std::mem::replace(&mut state.owner, owner)
+                };
                 let _ = self.poll(time_ns / 2, executor, || state.lock().commits == 0).await;
-                Ok(Vec::new())
+                Ok((self.last_holder() != last_owner).to_wire())
             }
-            PauseStep::Hold => {
-                self.try_hold(owner, time_ns);
+            PauseStep::Hold { awaits_holder } => {
+                self.poll(if awaits_holder { time_ns } else { 0 }, executor, || self.try_hold(owner, time_ns)).await?;
                 let hold = self.hold_of(owner).ok_or(CallError::Conflict)?;
                 let is_settled = || !self.is_preparing() && !self.client.intents().blocking().any(is_decided_by_group);
                 self.poll(time_ns, executor, is_settled).await?;
@@ -147,8 +151,11 @@ impl Leader {
                 self.release(owner);
                 let mut state = state.lock();
                 if state.owner == owner {
-                    if self.gate.has_delayed.load(SeqCst) {
-                        cost_ns = (self.now_ns() - state.since_ns).min(time_ns);
+                    // An aborted commit also loses its earlier work.
+                    let has_refused = self.gate.has_refused.load(SeqCst);
+                    let since_ns = if has_refused { state.since_ns } else { self.gate.first_delay_ns.load(SeqCst) };
+                    if since_ns > 0 {
+                        cost_ns = (self.now_ns() - since_ns).min(time_ns);
                     }
                     state.until_ns = 0;
                     state.waiters.drain(..).for_each(|waiter| waiter.complete(Ok(())));
@@ -160,7 +167,7 @@ impl Leader {
 }
 
 impl Groups {
-    /// Runs `capture` while these groups are held for `owner`. Fails if another owner holds one.
+    /// Runs `capture` while these groups are held for `owner`. They must be in ascending order.
     pub(crate) async fn pause<T>(
         &self,
         owner: u64,
@@ -175,10 +182,14 @@ impl Groups {
         let (all, step) = (groups.iter().copied().chain([GroupId::ROOT]), |step| Call::PauseFor { owner, step });
         let mut holds = Vec::new();
         let captured = async {
-            let announced = all.clone().map(|group| self.call::<()>(executor, group, step(PauseStep::Announce)));
-            join_all(announced).await.into_iter().collect::<CallResult<()>>()?;
-            let held = groups.iter().map(|group| self.call::<u64>(executor, *group, step(PauseStep::Hold)));
-            holds = join_all(held).await.into_iter().collect::<CallResult<_>>()?;
+            let announced = all.clone().map(|group| self.call::<bool>(executor, group, step(PauseStep::Announce)));
+            let are_contended = join_all(announced).await.into_iter().collect::<CallResult<Vec<_>>>()?;
+            // Waiting for reservations is free of deadlocks only in their own order, one group at a time.
+            let awaits_holder = are_contended[..groups.len()].contains(&true) && !planted(Canary::YieldToReservations);
+            let hold = |group: &GroupId| self.call::<u64>(executor, *group, step(PauseStep::Hold { awaits_holder }));
+            for some in groups.chunks(if awaits_holder { 1 } else { usize::MAX }) {
+                holds.extend(join_all(some.iter().map(hold)).await.into_iter().collect::<CallResult<Vec<_>>>()?);
+            }
             Ok(capture.await)
         };
         let captured: CallResult<T> = captured.await;

@@ -31,7 +31,7 @@ impl Span {
     pub(crate) async fn prepare_others(&mut self) -> Result<Option<DecisionRecord>> {
         self.check_open()?;
         let Some(others) = self.others.as_mut().filter(|_| self.needs_commit) else { return Ok(None) };
-        self.running_commit = Some(self.group.leader.start_commit(&*self.executor).await);
+        self.running_commit = Some(others.start_commit().await);
         let decision = others.prepare().await?;
         let reports = join_all(self.results.keys().map(|group| others.report(*group))).await;
         for (results, report) in self.results.values().zip(reports) {

@@ -12,7 +12,7 @@ use super::{DecisionRecord, EndedTxn, PREFIX, Transaction, TxnId};
 use crate::frames::{Call, Message, TxnStep};
 use crate::gate::NOBODY;
 use crate::tasks::join_all;
-use crate::{CallResult, GroupId, Groups, Leader};
+use crate::{CallResult, GroupId, Groups, Leader, RunningCommit};
 
 /// The decision that an outside coordinator's commit has applied.
 pub struct OutsideDecision(EndedTxn);
@@ -38,6 +38,11 @@ impl OutsideDecision {
 }
 
 impl Transaction {
+    /// Keeps the pauses of snapshots from aborting its commit.
+    pub async fn start_commit(&self) -> RunningCommit {
+        self.leader.start_commit(self.id.number, &*self.executor).await
+    }
+
     /// After the prepare: returns a group's [`Draft::report`](crate::Draft::report).
     pub async fn report(&self, group: GroupId) -> CallResult {
         self.call(group, TxnStep::Report).await

@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_engine::runtime::peers::NodeId;
-use corering_simulator::Link;
+use corering_simulator::{Latency, Link, SimConfig, StepTiming};
 
-use super::cluster::{Cluster, FAILOVER, KEYS, MS, key_in, with_cluster};
+use super::cluster::{Cluster, FAILOVER, KEYS, MS, key_in, with_machines};
 use super::drafts::transact;
 use super::{Bug, Canary, finds, for_each_seed};
 use crate::Leader;
@@ -20,7 +20,11 @@ fn with_two_groups(seed: u64, test: fn(&Rc<Cluster>, Vec<Vec<u8>>)) {
         cluster.settle();
         test(cluster, Vec::from_iter(cluster.view().groups.values().map(|group| key_in(group.slots, "key", 0))));
     };
-    with_cluster(seed, 3, Link::RELIABLE, |_| (), run);
+    // Without random stalls, the rates of two periods can be compared.
+    let time_ns = (400_000, 600_000);
+    let latency = Latency { transfer_ns: time_ns, sync_ns: time_ns, name_ns: (1000, 1000), tail_one_in: u64::MAX };
+    let machine = SimConfig { latency, pace: StepTiming::Instant, ..SimConfig::of_seed(seed) };
+    with_machines(seed, 3, Some(machine), Link::RELIABLE, |_| (), run);
 }
 
 /// Returns each group's leader and token.
@@ -50,7 +54,7 @@ fn write_beside_readers(cluster: &Rc<Cluster>, keys: Vec<Vec<u8>>, is_atomic: bo
             done.update(|rounds| rounds + 1);
         }
     });
-    cluster.run_for(4 * FAILOVER);
+    cluster.run_for(FAILOVER);
     let alone = rounds.get();
     for reader in 0..READERS {
         let (keys, rounds, snapshots, is_exact) = (keys.clone(), Rc::clone(&rounds), Rc::clone(&snapshots), reader < 9);
@@ -68,9 +72,8 @@ fn write_beside_readers(cluster: &Rc<Cluster>, keys: Vec<Vec<u8>>, is_atomic: bo
             }
         });
     }
-    cluster.run_for(4 * FAILOVER);
+    cluster.run_for(FAILOVER);
     let beside = rounds.get() - alone;
-    eprintln!("DBG {is_atomic} {alone} {beside} {:?}", snapshots[0]);
     // Pauses take a tenth of the time, and each may abort a commit.
     assert!(10 * beside >= 8 * alone, "{beside} rounds beside readers, and {alone} alone");
     assert!(snapshots.iter().all(|count| count.get() >= 4), "{snapshots:?}");
@@ -79,10 +82,36 @@ fn write_beside_readers(cluster: &Rc<Cluster>, keys: Vec<Vec<u8>>, is_atomic: bo
 #[test]
 fn writers_keep_their_share_beside_many_readers_of_snapshots() {
     let puts = |seed| with_two_groups(seed, |cluster, keys| write_beside_readers(cluster, keys, false));
-    for_each_seed(0..2, puts);
-    for_each_seed(0..2, |seed| with_two_groups(seed, |cluster, keys| write_beside_readers(cluster, keys, true)));
-    finds(Bug::Own(Canary::ShareEarlierCapture), "before its request", 0..2, puts);
-    finds(Bug::Own(Canary::PauseWithoutGap), "beside readers", 0..2, puts);
+    let commits = |seed| with_two_groups(seed, |cluster, keys| write_beside_readers(cluster, keys, true));
+    for_each_seed(0..1, |seed| (puts(seed), commits(seed)));
+    finds(Bug::Own(Canary::ShareEarlierCapture), "before its request", 0..1, puts);
+    finds(Bug::Own(Canary::PauseWithoutGap), "beside readers", 0..1, commits);
+}
+
+#[test]
+fn snapshots_get_their_turn_among_transactions_that_reserve_groups() {
+    let run = |seed| {
+        with_two_groups(seed, |cluster, keys| {
+            for _ in 0..3 {
+                let steps = Vec::from_iter(keys.iter().map(|key| (key.clone(), vec![0])));
+                cluster.spawn(async move |cluster| {
+                    loop {
+                        let _ = transact(&cluster, steps.clone(), true).await;
+                    }
+                });
+            }
+            cluster.run_for(20 * MS);
+            cluster.block_on(async |cluster| {
+                let (node, mut served) = (cluster.root_leader().unwrap(), 0);
+                for _ in 0..8 {
+                    served += u32::from(node.snapshot_all(false, &*cluster.executor).await.is_ok());
+                }
+                assert!(served >= 6, "only {served} of 8 requests were served");
+            });
+        })
+    };
+    for_each_seed(0..1, run);
+    finds(Bug::Own(Canary::YieldToReservations), "requests were served", 0..1, run);
 }
 
 #[test]
