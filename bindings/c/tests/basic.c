@@ -217,7 +217,7 @@ static void test_batch(corering_db *db)
         uint64_t found;
         CHECK_STATUS(CORERING_BUFFER_TOO_SMALL,
                      corering_get_into(db, key, (size_t)snprintf(key, sizeof key, "spread%d", n), NULL, NULL, 0, &count, &found));
-        CHECK(found == version || has_groups());
+        CHECK(found == version || (has_groups() && n > 0));
     }
     CHECK_OK(corering_batch_free(batch));
 }
@@ -842,7 +842,10 @@ static void test_cancelled_waits(corering_db *db)
     CHECK_OK(corering_get_stats(db, CORERING_ALL_SHARDS, &stats));
     CHECK(stats.lock_names == 1 && stats.lock_holds == 1 && stats.lock_sessions >= 2);
     /* The root group collects the statistics, and may overtake queued calls. */
-    CHECK(stats.lock_waiters == 2 || has_groups());
+    while (has_groups() && stats.lock_waiters < 2) {
+        CHECK_OK(corering_get_stats(db, CORERING_ALL_SHARDS, &stats));
+    }
+    CHECK(stats.lock_waiters == 2);
     CHECK_STATUS(CORERING_NOT_FOUND, corering_queue_cancel(queue, 3));
     CHECK_STATUS(CORERING_NOT_FOUND, corering_queue_cancel(other, 1));
     CHECK_OK(corering_queue_cancel(queue, 1));
@@ -1092,7 +1095,7 @@ static void test_transactions(corering_db *db)
     for (n = 0; n < 16; n++) {
         CHECK_STATUS(CORERING_BUFFER_TOO_SMALL,
                      corering_get_into(db, key, (size_t)snprintf(key, sizeof key, "tx%d", n), NULL, NULL, 0, &len, &found));
-        CHECK((found == version || has_groups()) && version > 0);
+        CHECK((found == version || (has_groups() && n > 0)) && version > 0);
     }
     CHECK_OK(corering_get(db, TEXT("tx3"), NULL, &value));
     CHECK(equals(&value, "again") && value.expires_at_ms > 0);

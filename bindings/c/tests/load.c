@@ -1,7 +1,10 @@
 /* Bulk load from C: sorted and unsorted input, progress, and the errors that leave the database unchanged. */
 #include "check.h"
 
-enum { KEYS = 20000, AT_ONCE = 100, KEY_LEN = 8, VALUE_LEN = 100, KEYSPACE = 3 };
+/* Each of four groups buffers its own part of a load. */
+#define KEYS (has_groups() ? 80000u : 20000u)
+
+enum { AT_ONCE = 100, KEY_LEN = 8, VALUE_LEN = 100, KEYSPACE = 3 };
 
 static const uint64_t FAR_FUTURE_MS = 4000000000000;
 
@@ -62,7 +65,7 @@ static void expect_all(corering_db *db, char fill, uint64_t version)
         (void)snprintf(key, sizeof key, "%08u", n);
         CHECK_OK(corering_get(db, key, KEY_LEN, &options, &value));
         CHECK(value.len == VALUE_LEN && ((const char *)value.data)[0] == fill);
-        CHECK(value.version == version || has_groups());
+        CHECK(value.version == version || (has_groups() && value.version < version));
         CHECK(value.expires_at_ms == (n % 10 == 0 ? FAR_FUTURE_MS : 0));
         CHECK_OK(corering_value_free(&value));
     }
@@ -76,7 +79,7 @@ static uint64_t load_all(corering_db *db, uint32_t flags, unsigned stride, char 
     put_all(load, stride, fill);
     stats = progress(load);
     CHECK(stats.phase == CORERING_LOAD_RECEIVING && stats.entries == KEYS && stats.bytes == KEYS * (KEY_LEN + VALUE_LEN));
-    CHECK((stats.written_bytes > 0 || has_groups()) && stats.written_bytes < stats.bytes);
+    CHECK(stats.written_bytes > 0 && stats.written_bytes < stats.bytes);
     CHECK_OK(corering_load_commit(load, &version));
     stats = progress(load);
     CHECK(stats.phase == CORERING_LOAD_COMMITTED && stats.written_bytes == stats.bytes);
@@ -97,7 +100,7 @@ static void a_key_out_of_order_fails_the_load(corering_db *db)
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_load_put(load, TEXT("0"), TEXT("v"), &options));
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_load_commit(load, NULL));
     CHECK_OK(corering_error_message(message, sizeof message, NULL));
-    CHECK(strstr(message, "declared sorted") != NULL && strstr(message, "entry 20001") != NULL);
+    CHECK(strstr(message, "declared sorted") != NULL && strstr(message, has_groups() ? "entry 80001" : "entry 20001") != NULL);
     CHECK(progress(load).phase == CORERING_LOAD_FAILED);
     CHECK_OK(corering_load_free(load));
 }

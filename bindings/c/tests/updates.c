@@ -226,6 +226,8 @@ static void operations(corering_queue *queue)
 {
     corering_op expire = op_of(CORERING_OP_EXPIRE, "q", ""), delete_if = op_of(CORERING_OP_DELETE_IF, "q", "");
     corering_result made = run(queue, op_of(CORERING_OP_PUT_SEQUENTIAL, "job-", "queued"), CORERING_OK);
+    uint64_t version;
+    size_t len;
     CHECK(made.version != 0 && made.value.len == 24 && memcmp(made.value.data, job(made.integer), 24) == 0);
     CHECK(holds(job(made.integer), "queued", 0));
     CHECK_OK(corering_value_free(&made.value));
@@ -235,7 +237,8 @@ static void operations(corering_queue *queue)
     (void)run(queue, expire, CORERING_OK);
     CHECK(holds("q", "ab", LATER));
     delete_if.condition = equal_to("a");
-    CHECK(run(queue, delete_if, CORERING_REFUSED).version > (has_groups() ? 0 : made.version));
+    CHECK_STATUS(CORERING_BUFFER_TOO_SMALL, corering_get_into(db, TEXT("q"), NULL, NULL, 0, &len, &version));
+    CHECK(run(queue, delete_if, CORERING_REFUSED).version == version && (version > made.version || has_groups()));
     delete_if.condition = equal_to("ab");
     CHECK(run(queue, delete_if, CORERING_OK).integer == 1 && is_missing("q"));
 }

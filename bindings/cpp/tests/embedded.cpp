@@ -298,7 +298,9 @@ void bulk_loads(corering::db db) {
     load.put("c", "1").put_many(entries, 2);
     CHECK(load.progress().entries == 3 && db.count() == 0);
     const auto version = load.commit();
-    CHECK(keys_of(db.scan()) == "ac" && db.get("c")->view() == "3" && (db.get("a")->version() == version || has_groups()));
+    CHECK(keys_of(db.scan()) == "ac" && db.get("c")->view() == "3");
+    const auto of_a = db.get("a")->version(), of_c = db.get("c")->version();
+    CHECK((of_a > of_c ? of_a : of_c) == version && (of_a == of_c || has_groups()));
     CHECK(load.progress().phase == CORERING_LOAD_COMMITTED);
 
     corering::load_options sorted;

@@ -149,10 +149,18 @@ def test_clear_is_one_write_unless_somebody_watches(db: corering.Database, tmp_p
         db.clear()
         seen = [(change.key, change.is_range) for _ in range(1 if ONE_GROUP else 4) for change in changes(watch)]
         assert (seen if ONE_GROUP else sorted(seen))[:2] == [(b"0000", False), (b"0001", False)]
-    db.update(entries)
-    before = db.stats().write_bytes
-    db.clear()
-    assert len(db) == 0 and db.stats().write_bytes - before < (1000 if ONE_GROUP else 4 * 1000)
+
+    def bytes_to_clear(count: int) -> int:
+        db.update(list(entries.items())[:count])
+        assert len(db) == count
+        before = db.stats().write_bytes
+        db.clear()
+        assert len(db) == 0
+        return db.stats().write_bytes - before
+
+    # The records of a commit over groups do not depend on the number of keys.
+    overhead = 0 if ONE_GROUP else bytes_to_clear(16)
+    assert bytes_to_clear(1000) - overhead < 1000
     with corering.open(tmp_path / "history", history_bytes=1 << 20, **SMALL) as other:
         since = other.put(b"k", b"v")
         other.clear()

@@ -26,7 +26,8 @@ def test_a_load_is_one_commit_with_progress(db: corering.Database, is_sorted: bo
             load[key] = value
         assert db.count() == 2 and load.progress.phase == "receiving" and seen
     assert list(db.scan()) == [*ENTRIES, (b"kept", b"")]
-    assert {entry.value.version for entry in db.scan(b"0", full=True)} == {load.version} or not ONE_GROUP
+    versions = {entry.value.version for entry in db.scan(b"0", full=True)}
+    assert max(versions) == load.version and len(versions) <= (1 if ONE_GROUP else 4)
     assert seen[-1][0] == load.progress == corering.LoadProgress("committed", 20000, 2120000, 2120000, 2120000)
     assert {thread for _, thread in seen} == {threading.current_thread()}
 

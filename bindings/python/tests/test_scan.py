@@ -132,5 +132,6 @@ def test_a_batch_over_several_shards_is_one_commit(db: corering.Database) -> Non
         batch.put(b"spread%d" % n, b"v")
     commit = batch.commit()
     values = [db.get_value(b"spread%d" % n) for n in range(64)]
-    assert {value.version for value in values if value is not None} == {commit} or not ONE_GROUP
+    versions = [value.version for value in values if value is not None]
+    assert versions[0] == commit and len(set(versions)) <= (1 if ONE_GROUP else 4)
     assert None not in values

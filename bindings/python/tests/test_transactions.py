@@ -44,7 +44,8 @@ def test_a_block_is_one_commit(db: corering.Database) -> None:
         assert 0 < used.write_bytes < used.write_bytes_max and used.reads > 0 and used.age_ms_max == 60000
     assert not tx.open and tx.version
     values = [db.get_value(key) for key in keys()]
-    assert {value.version for value in values if value} == {tx.version} or not ONE_GROUP
+    versions = [value.version for value in values if value]
+    assert versions[0] == tx.version and len(set(versions)) <= (1 if ONE_GROUP else 4)
     assert None not in values
     value = db.get_value(b"key3")
     assert value is not None and value.data == b"w" and value.expires_at is not None
