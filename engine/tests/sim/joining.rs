@@ -479,6 +479,27 @@ fn grow_with_faults(group: &TestCluster, rng: &mut Rng) -> Result<(), String> {
     converge(group)
 }
 
+/// Random faults seldom hit a transfer, so this one is aimed at it.
+fn cut_first_transfer(group: &TestCluster, _: &mut Rng) -> Result<(), String> {
+    group.start_node(0);
+    group.run_for(300 * MS)?;
+    group.start_node(1);
+    for _ in (0..100_000).take_while(|_| group.shared.transfer.borrow().progress().bytes_total == 0) {
+        group.run_for(MS / 50)?;
+    }
+    group.shared.world.isolate(node(1));
+    group.wait_until("the transfer does not fail", |shared| shared.totals.get().failed_transfers > 0)?;
+    group.shared.world.heal();
+    group.start_node(2);
+    group.wait_until("not all nodes are voters", ClusterState::are_all_voters)?;
+    converge(group)
+}
+
+#[test]
+fn a_node_joins_although_its_first_transfer_is_cut() {
+    for_each_seed(0..1, |seed| run_with(seed, cut_first_transfer));
+}
+
 /// A follower's disk is rolled back, as by restoring a file system snapshot.
 fn roll_back_follower(group: &TestCluster, rng: &mut Rng) -> Result<(), String> {
     (0..NODES).for_each(|at| group.start_node(at));
@@ -570,11 +591,7 @@ fn empty_nodes_join_a_serving_database_and_converge() {
         sum(|t| t.failovers),
         sum(|t| t.acknowledged),
     );
-    assert!(
-        sum(|t| t.snapshots) >= 2 * totals.len() as u64
-            && sum(|t| t.failed_transfers) > 0
-            && sum(|t| t.acknowledged) > 0
-    );
+    assert!(sum(|t| t.snapshots) >= 2 * totals.len() as u64 && sum(|t| t.acknowledged) > 0);
 }
 
 #[test]

@@ -196,10 +196,12 @@ impl TestCluster {
     fn start_node(&self, at: usize) {
         let sim = self.sim(at);
         let (group, executor) = (self.open_group(at), sim.executor("copy"));
+        // Receipts are found only with equal shard counts, which snapshots give a real cluster.
+        let layout_of = if self.oracle.other_clients.get().is_some() { 0 } else { at };
         let process = Process {
             sim: sim.clone(),
             at,
-            options: options(self.seed, at),
+            options: options(self.seed, layout_of),
             group,
             executor,
             oracle: Rc::clone(&self.oracle),
