@@ -23,12 +23,12 @@ pub async fn prepare_and_resolve(cluster: &Rc<Cluster>, name: Vec<u8>, steps: Ve
         let (groups, executor) =
             (Arc::clone(&this.nodes.borrow()[&node]), this.world.machine(node).executor("outside"));
         let map = Arc::clone(&groups.slot_map());
-        let mut txn = Transaction::new(groups, Arc::clone(&leader), Rc::clone(&executor));
+        let mut txn = Transaction::new(groups, Arc::clone(&leader), executor);
         let mut own = ListDraft::new(&leader);
         let lists = run_steps(&mut txn, &mut own, &map, steps).await.or(Err(INTENT_CONFLICT))?;
         let identify = txn.groups().map(|group| (group, Command::Identify.to_wire())).collect();
         txn.run(identify).await.or(Err(INTENT_CONFLICT))?;
-        let _running = leader.start_commit(&*executor).await;
+        let _running = txn.start_commit().await;
         let decision = txn.prepare().await.or(Err(INTENT_CONFLICT))?;
         leader.prepare_outside(async { own.prepare_with(record, decision).await }).await.map(|()| lists)
     };
