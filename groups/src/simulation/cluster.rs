@@ -404,10 +404,14 @@ impl Cluster {
         key: Option<&[u8]>,
         request: impl AsyncFnOnce(Arc<Leader>) -> Result<T> + Clone + 'static,
     ) -> Result<T> {
+        let deadline_ns = self.world.now_ns() + 80_000_000_000;
         loop {
             match self.try_request(key, request.clone()).await {
-                Err(Error::Closed | Error::Poisoned(_)) => self.executor.sleep(10 * MS).await,
-                Err(error) if error.is_lost_race() => self.executor.sleep(10 * MS).await,
+                Err(error) if matches!(error, Error::Closed | Error::Poisoned(_)) || error.is_lost_race() => {
+                    let name = std::any::type_name_of_val(&request);
+                    assert!(self.world.now_ns() < deadline_ns, "{name} keeps failing for {key:?}: {error}");
+                    self.executor.sleep(10 * MS).await;
+                }
                 result => return result,
             }
         }
