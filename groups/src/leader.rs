@@ -205,6 +205,11 @@ impl Groups {
         while !self.is_stopping.load(Ordering::Relaxed) && !leader.maintenance.must_resign.load(Ordering::Relaxed) {
             let recent = leader.raft.status().commit_index;
             executor.sleep(self.until_tick()).await;
+            // The end of a leadership also stops the shards, but it ends this task first.
+            if let Some(error) = leader.client.shard_failure() {
+                self.env.on_failure(leader.group, error);
+                break;
+            }
             leader.drop_abandoned_capture(self.failover_ns());
             leader.drop_abandoned_snapshots();
             if !self.may_change_members(leader.client.slots())

@@ -65,7 +65,7 @@ impl Client {
             stored.await?;
             client.load_cache_limits(None)?;
             while client.cache_stats(keyspace)?.is_measuring {
-                client.shared.shards.iter().find_map(|shard| shard.view.poisoned()).map_or(Ok(()), Err)?;
+                client.shard_failure().map_or(Ok(()), Err)?;
                 tasks.executor.sleep(MEASUREMENT_POLL).await;
             }
             Ok(())

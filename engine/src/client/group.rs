@@ -27,6 +27,12 @@ impl Client {
         self.shared.ring.has_slot_of(key)
     }
 
+    /// Returns the error of a shard that has stopped. Takes no shard's lock.
+    #[doc(hidden)]
+    pub fn shard_failure(&self) -> Option<crate::Error> {
+        self.shared.shards.iter().find_map(|shard| shard.view.poisoned())
+    }
+
     /// Returns the bytes of all SSTables, and of those that may hold keys that have moved away.
     /// Takes no shard's lock.
     #[doc(hidden)]

@@ -1,11 +1,12 @@
-//! A replica that misses a split, or is damaged around one, is rebuilt in both halves.
+//! A replica that misses a split, or is damaged around one, is rebuilt in both halves. A leader
+//! whose shard has stopped is replaced.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use corering_engine::raft::RaftGroup as _;
 use corering_engine::runtime::peers::NodeId;
-use corering_simulator::{CrashKind, Link};
+use corering_simulator::{CrashKind, Fault, FaultRule, Link, Trigger};
 
 use super::cluster::{Cluster, FAILOVER, MS, with_cluster};
 use super::for_each_seed;
@@ -74,4 +75,24 @@ fn a_replica_whose_log_is_damaged_during_a_split_is_rebuilt() {
 #[test]
 fn a_damaged_table_that_both_halves_share_is_replaced() {
     for_each_seed(0..3, |seed| check_rebuilt(seed, |cluster, node| damage(cluster, node, "/tables/")));
+}
+
+/// Its Raft log is intact, and no client's command reports the error.
+#[test]
+fn a_leader_whose_shard_has_stopped_is_replaced() {
+    let fail_flush = |cluster: &Rc<Cluster>| {
+        cluster.split_into(1);
+        cluster.settle();
+        write_keys(cluster, 1);
+        let machine = cluster.world.machine(cluster.view().groups[&GroupId(0)].leader.unwrap());
+        machine.add_fault(FaultRule::new("groups/*manifest*", Fault::SyncError, Trigger::Nth(0)));
+        let flushed = cluster.block_on(async |cluster| {
+            cluster.try_request(Some(b"key"), async |leader| leader.client.flush_memtables().await).await
+        });
+        assert!(flushed.is_err());
+        cluster.wait_until("the failure of the node", || cluster.counted("faults: power losses") == 1);
+        write_keys(cluster, 2);
+        check_keys(cluster, 2);
+    };
+    for_each_seed(0..1, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), fail_flush));
 }
