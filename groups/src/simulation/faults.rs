@@ -172,6 +172,8 @@ fn histories_are_strictly_serializable_through_splits_moves_and_faults() {
     let [committed, spanning, aborted, unknown] =
         [COMMITTED, SPANNING, ABORTED, UNKNOWN].map(|name| total.get(name).copied().unwrap_or(0));
     assert!(committed > 4 * unknown && committed > aborted / 2 && spanning > committed / 5);
+    // Faults may defeat all attempts of a few seeds.
+    let is_long = committed >= 40 * COMMITS_PER_SPLIT;
     for name in [GROWTH_FAULTS].into_iter().chain([SNAPSHOTS, OUTSIDE, GRANTS, BACKUPS].into_iter().filter(|_| is_long))
     {
         assert!(total.get(name).is_some_and(|count| *count > 0), "no {name}");
