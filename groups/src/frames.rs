@@ -57,8 +57,8 @@ pub enum Message {
 pub enum Call {
     /// Whether the removal of this replica is committed.
     IsRemoved(ReplicaId),
-    /// Send a snapshot on this stream.
-    Snapshot(u64),
+    /// Send a snapshot on a new stream, which the reply names.
+    Snapshot,
     Deadlock(crate::deadlocks::DeadlockCall),
     /// For [`KeyWaits::wait`](crate::KeyWaits::wait).
     AwaitKeys(Vec<u8>),
@@ -101,6 +101,16 @@ pub enum Call {
         owner: u64,
         step: crate::pause::PauseStep,
     },
+    /// To the root group.
+    SnapshotAll {
+        is_exact: bool,
+    },
+    /// During a pause: take so many snapshots of each kind.
+    CaptureSnapshots {
+        slots: corering_engine::slots::SlotRange,
+        exact: u32,
+        views: u32,
+    },
     /// Ask for the outcomes of all prepared transactions.
     Settle,
     /// To the root group, for the lock's session.
@@ -132,12 +142,13 @@ pub enum StreamEvent {
 wire_enums! {
     Message { 0 => Report(report), 1 => Call { id, group, call }, 2 => Reply { id, result }, 3 => Stream { id, event }, 4 => Notice(bytes) }
     Call {
-        0 => IsRemoved(replica), 1 => Snapshot(stream), 2 => Sessions { wanted, guests },
+        0 => IsRemoved(replica), 1 => Snapshot, 2 => Sessions { wanted, guests },
         40 => Deadlock(call), 41 => AwaitKeys(poll),
         3 => Flush, 4 => Pause(attempt), 5 => Capture(attempt), 6 => WriteBackup { attempt, target },
         60 => RemoveEarlierBackups(target), 61 => Maintain { id, task }, 62 => Describe(request),
         7 => Txn { id, step }, 8 => Outcome(id), 9 => RunAhead { id, token, commands },
         20 => PauseFor { owner, step }, 21 => Settle, 22 => LockLost(lost),
+        23 => SnapshotAll { is_exact }, 24 => CaptureSnapshots { slots, exact, views },
     }
     StreamEvent { 0 => Chunk { number, bytes }, 1 => Taken(count), 2 => Closed }
     TxnStep {

@@ -24,7 +24,12 @@ pub(crate) struct Gate {
     /// A split is coming. A prepare counts itself before it reads this.
     pub refuses_prepares: AtomicBool,
     pub prepares_in_flight: AtomicUsize,
+    /// When something first waited since the latest announcement, or zero.
+    pub first_delay_ns: AtomicU64,
+    /// A prepare or decision was refused since then.
+    pub has_refused: AtomicBool,
     pub announcement: crate::pause::Announcement,
+    pub snapshots: crate::snapshots::Snapshots,
 }
 
 impl Leader {
@@ -41,13 +46,30 @@ impl Leader {
         self.hold_of(owner).is_some()
     }
 
-    pub(crate) fn is_open_to(&self, owner: u64) -> bool {
+    fn admits(&self, owner: u64) -> bool {
         !self.is_held() || self.is_held_by(owner)
     }
 
+    /// For a caller that otherwise aborts.
+    pub(crate) fn is_open_to(&self, owner: u64) -> bool {
+        let is_open = self.admits(owner);
+        if !is_open {
+            self.gate.has_refused.store(true, SeqCst);
+        }
+        is_open
+    }
+
+    pub(crate) fn record_admission(&self, is_admitted: bool) -> bool {
+        if !is_admitted {
+            _ = self.gate.first_delay_ns.compare_exchange(0, self.now_ns(), SeqCst, SeqCst);
+        }
+        is_admitted
+    }
+
     pub(crate) async fn await_open(&self, owner: u64, executor: &dyn Executor) {
-        while !self.is_open_to(owner) {
-            executor.sleep(POLL_INTERVAL).await;
+        while !self.record_admission(self.admits(owner)) {
+            // Boxed, so that the future of each request stays small.
+            Box::pin(self.await_release(executor)).await;
         }
     }
 
@@ -55,6 +77,10 @@ impl Leader {
     pub(crate) fn hold_of(&self, owner: u64) -> Option<u64> {
         let current = self.gate.owner.lock();
         (*current == owner && self.is_held()).then(|| self.gate.until_ns.load(SeqCst))
+    }
+
+    pub(crate) fn last_holder(&self) -> u64 {
+        *self.gate.owner.lock()
     }
 
     pub(crate) fn is_preparing(&self) -> bool {
@@ -67,7 +93,7 @@ impl Leader {
             *current = owner;
             self.gate.until_ns.store(self.now_ns() + time_ns, SeqCst);
         }
-        *current == owner
+        self.record_admission(*current == owner)
     }
 
     /// Holds the group for `time_ns`, and returns once it has no prepared transaction.

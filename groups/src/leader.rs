@@ -30,6 +30,7 @@ use crate::maintenance::Maintenance;
 use crate::members::{Step, next_step, without_strays};
 use crate::participant::{Drafts, Participant};
 use crate::report::Order;
+use crate::snapshots::SnapshotRequest;
 use crate::tasks::run_each;
 use crate::{CallError, GroupId, Groups, LocalReplica};
 
@@ -131,7 +132,7 @@ impl Groups {
         });
         let orders = async {
             let resignation = if leader.group.is_root() {
-                self.await_growth(leader, &**executor).await
+                or(self.await_growth(leader, &**executor), self.serve_snapshot_requests(leader, &**executor)).await
             } else {
                 self.follow_orders(leader, &**executor).await
             };
@@ -203,8 +204,14 @@ impl Groups {
         let mut stray_ticks = 0;
         while !self.is_stopping.load(Ordering::Relaxed) && !leader.maintenance.must_resign.load(Ordering::Relaxed) {
             let recent = leader.raft.status().commit_index;
-            executor.sleep(self.tick()).await;
+            executor.sleep(self.until_tick()).await;
+            // The end of a leadership also stops the shards, but it ends this task first.
+            if let Some(error) = leader.client.shard_failure() {
+                self.env.on_failure(leader.group, error);
+                break;
+            }
             leader.drop_abandoned_capture(self.failover_ns());
+            leader.drop_abandoned_snapshots();
             if !self.may_change_members(leader.client.slots())
                 || leader.raft.is_changing_members()
                 || leader.is_backing_up()
@@ -252,7 +259,7 @@ impl Groups {
         let reply = |result| self.send(from, Message::Reply { id, result });
         reply(match call {
             Call::IsRemoved(replica) => encoded(leader.is_removed(replica).await),
-            Call::Snapshot(stream) => return self.send_snapshot(leader, from, stream, reply, executor).await,
+            Call::Snapshot => return self.send_snapshot(leader, from, reply, executor).await,
             Call::Deadlock(call) => return self.answer_deadlock_call(leader, call, reply, &**executor).await,
             Call::AwaitKeys(poll) => self.answer_key_wait(leader, &poll, &**executor).await,
             Call::Sessions { wanted, guests } => encoded(guests::look_up(&leader.client, &wanted, &guests).await),
@@ -262,8 +269,12 @@ impl Groups {
             Call::RunAhead { id, token, commands } => {
                 Ok(self.run_ahead(leader, drafts, (id, token), commands, &**executor).await.to_wire())
             }
-            Call::PauseFor { owner, step } => {
-                encoded(leader.step_pause(owner, step, self.failover_ns() / 2, &**executor).await)
+            Call::PauseFor { owner, step } => leader.step_pause(owner, step, self.failover_ns() / 2, &**executor).await,
+            Call::SnapshotAll { is_exact } => {
+                return leader.gate.snapshots.requests.send(SnapshotRequest { from, id, is_exact });
+            }
+            Call::CaptureSnapshots { slots, exact, views } => {
+                encoded(self.capture_snapshots(leader, slots, exact, views).await)
             }
             Call::Settle => self.ask_for_outcomes(leader, drafts, &**executor).await,
             Call::LockLost(lost) => return leader.client.record_loss(&lost),
@@ -282,7 +293,6 @@ impl Groups {
         &self,
         leader: &Leader,
         to: NodeId,
-        stream: u64,
         reply: impl Fn(CallResult),
         executor: &Rc<dyn Executor>,
     ) {
@@ -291,8 +301,9 @@ impl Groups {
         if !is_wanted || !self.may_change_members(leader.client.slots()) || leader.client.let_in().await.is_err() {
             return reply(Err(CallError::Unavailable));
         }
-        let Some(mut stream) = self.open_stream(&**executor, to, stream) else { return };
-        reply(Ok(Vec::new()));
+        let id = self.root.host.random_u64();
+        let mut stream = self.open_stream(&**executor, to, id);
+        reply(Ok(id.to_wire()));
         let raft: Arc<dyn RaftGroup> = Arc::clone(&leader.raft) as _;
         if let Err(error) = serve_snapshot(&leader.client, &raft, executor, &mut stream).await {
             tracing::warn!(group = %leader.group, node = %to, %error, "snapshot transfer failed; the node will retry");

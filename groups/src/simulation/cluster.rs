@@ -44,13 +44,13 @@ impl Environment for SimEnvironment {
     }
 
     fn start_serving<'a>(&'a self, leader: &'a Arc<Leader>, _: &'a dyn Executor) -> LocalFuture<'a, ()> {
-        leader.participant.get_or_init(|| Box::new(super::drafts::ListDraft::new(&leader.client)));
+        leader.participant.get_or_init(|| Box::new(super::drafts::ListDraft::new(leader)));
         Box::pin(async {})
     }
 
     /// Requests go on until the engine stops, which is the worst case.
     fn drain<'a>(&'a self, leader: &'a Arc<Leader>, executor: &'a dyn Executor) -> LocalFuture<'a, ()> {
-        self.closing.lock().extend(leader.client.slots().map(|slots| (self.node, slots)));
+        self.closing.lock().push((self.node, leader.client.slots().unwrap_or(SlotRange::EMPTY)));
         executor.sleep(2 * MS)
     }
 
@@ -86,7 +86,8 @@ pub struct Cluster {
     pub runs_ahead: Cell<bool>,
     pub link: Link,
     pub counts: RefCell<Counts>,
-    /// The leaders that have begun to close their engines, for a split or a leadership transfer.
+    /// The leaders that have begun to close their engines, for a split or a leadership transfer. The
+    /// root group's range is empty.
     pub closing: Arc<Mutex<Vec<(NodeId, SlotRange)>>>,
     failures: Arc<Mutex<BTreeMap<NodeId, String>>>,
     /// The running processes, each with the number of disk errors before its start.
@@ -403,10 +404,14 @@ impl Cluster {
         key: Option<&[u8]>,
         request: impl AsyncFnOnce(Arc<Leader>) -> Result<T> + Clone + 'static,
     ) -> Result<T> {
+        let deadline_ns = self.world.now_ns() + 80_000_000_000;
         loop {
             match self.try_request(key, request.clone()).await {
-                Err(Error::Closed | Error::Poisoned(_)) => self.executor.sleep(10 * MS).await,
-                Err(error) if error.is_lost_race() => self.executor.sleep(10 * MS).await,
+                Err(error) if matches!(error, Error::Closed | Error::Poisoned(_)) || error.is_lost_race() => {
+                    let name = std::any::type_name_of_val(&request);
+                    assert!(self.world.now_ns() < deadline_ns, "{name} keeps failing for {key:?}: {error}");
+                    self.executor.sleep(10 * MS).await;
+                }
                 result => return result,
             }
         }
