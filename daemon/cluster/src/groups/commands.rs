@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use corering_engine::backup::ClusterBackupOptions;
-use corering_engine::raft::{Member, RaftGroup as _};
+use corering_engine::raft::{FeatureLevel, Member, RaftGroup as _};
 use corering_engine::runtime::peers::NodeId;
 use corering_groups::placement::NodeState;
 use corering_groups::report::{Membership, Order};
@@ -27,7 +27,7 @@ pub const HOLDS_REPLICAS: &str = "still holds replicas: drain it first";
 pub(crate) fn run(node: &Node, command: &Value) -> Option<Result<String, Refusal>> {
     let groups = &node.groups;
     Some(match command["do"].as_str()? {
-        "grow" => check_backups(node, command).and_then(|()| grow(groups)),
+        "grow" => check_backups(node, command).and_then(|()| grow(node)),
         "backup" if !groups.is_grown() => {
             Err(Refusal::Refused("the cluster has one group: use `corering backup` on any node".to_owned()))
         }
@@ -68,8 +68,16 @@ fn check_backups(node: &Node, command: &Value) -> Result<(), Refusal> {
     })
 }
 
-fn grow(groups: &Groups) -> Result<String, Refusal> {
+fn grow(node: &Node) -> Result<String, Refusal> {
+    let groups = &node.groups;
     if !groups.is_grown() {
+        // Both follow shortly after the start or the upgrade of a cluster.
+        if node.group.feature_level() < FeatureLevel::GROUPS {
+            return Err(Refusal::Wait("all nodes must respond, and run a release that supports groups".to_owned()));
+        }
+        if !node.may_forward() {
+            return Err(Refusal::Wait("the nodes do not share their users and settings yet".to_owned()));
+        }
         groups.grow().map_err(|reason| Refusal::Refused(reason.to_owned()))?;
         return Err(Refusal::Wait("the cluster grows only while all voters respond and are up to date".to_owned()));
     }
