@@ -103,6 +103,7 @@ mod tests {
                     term: Term(1),
                     is_established: true,
                     is_pure: true,
+                    is_split_blocked: false,
                     table_bytes: 0,
                     commands: 0,
                     leads,

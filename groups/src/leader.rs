@@ -54,7 +54,7 @@ pub struct Leader {
     /// [`Environment::start_serving`](crate::Environment::start_serving) sets it for a data group.
     pub participant: OnceLock<Box<dyn Participant>>,
     grow: Event,
-    has_logged_blocked_split: AtomicBool,
+    pub(crate) is_split_blocked: AtomicBool,
 }
 
 /// Why a leader closes its engine.
@@ -70,7 +70,7 @@ impl Leader {
         let (calls, guests, barrier, gate, coordinator, participant, grow) = Default::default();
         Leader {
             group: local.group,
-            has_logged_blocked_split: AtomicBool::new(false),
+            is_split_blocked: AtomicBool::new(false),
             term,
             client: engine.client(),
             key_waits: OnceLock::new(),
@@ -174,10 +174,10 @@ impl Groups {
             && are_all_caught_up().await
     }
 
-    /// Returns false, and logs why, if a prepared transaction keeps the group from splitting.
+    /// Returns false, and reports why, if a prepared transaction keeps the group from splitting.
     async fn await_decisions(&self, leader: &Leader, executor: &dyn Executor) -> bool {
         let are_decided = leader.await_earlier_resolves(self.failover_ns(), executor).await.is_ok();
-        if !are_decided && !leader.has_logged_blocked_split.swap(true, Ordering::Relaxed) {
+        if !leader.is_split_blocked.swap(!are_decided, Ordering::Relaxed) && !are_decided {
             tracing::warn!(
                 "group {} cannot split until its prepared transactions are committed or rolled back",
                 leader.group
@@ -212,6 +212,7 @@ impl Groups {
                 continue;
             }
             let (status, order) = (leader.raft.status(), self.order_for(leader.group));
+            leader.is_split_blocked.fetch_and(matches!(order, Some(Order::Split(_))), Ordering::Relaxed);
             if let Some(Order::Split(slots)) = order
                 && let Some(halves) = slots.halves().filter(|_| leader.client.slots() == Some(slots))
                 && self.await_decisions(leader, executor).await

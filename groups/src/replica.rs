@@ -137,6 +137,7 @@ impl LocalReplica {
             term: status.term,
             is_established: status.commit_index > LogIndex::ZERO,
             is_pure: bytes.is_some_and(|(_, impure)| impure == 0),
+            is_split_blocked: state.leader.as_ref().is_some_and(|it| it.is_split_blocked.load(Ordering::Relaxed)),
             table_bytes: bytes.map_or(0, |(all, _)| all),
             commands: state.leader.as_ref().map_or(0, |leader| leader.commands()),
             leads: leads.then(|| Membership { voters: nodes(true), learners: nodes(false), unready }),

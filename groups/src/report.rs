@@ -44,6 +44,8 @@ pub struct ReplicaReport {
     pub is_established: bool,
     /// Its tables hold no keys of other groups.
     pub is_pure: bool,
+    /// It leads, and an undecided prepared transaction keeps it from splitting as ordered.
+    pub is_split_blocked: bool,
     pub table_bytes: u64,
     /// The commands that it has run since it became leader.
     pub commands: u64,
@@ -128,7 +130,7 @@ wire_structs! {
     Move { group, from, to }
     NodeReport { run, sequence, zone, replicas, transfers, orders, spare_bytes, policy }
     Policy { replicas, groups_per_node, rebuild_after }
-    ReplicaReport { slots, term, is_established, is_pure, table_bytes, commands, leads }
+    ReplicaReport { slots, term, is_established, is_pure, is_split_blocked, table_bytes, commands, leads }
     Membership { voters, learners, unready }
     TransferReport { group, bytes_done, bytes_total }
 }

@@ -220,15 +220,23 @@ fn a_split_waits_for_a_prepared_transaction_and_says_so_while_others_commit() {
     let id = client.text("TX.BEGIN");
     expect(&mut client, &format!("TX.SET {id} b 1 => OK\nTX.PREPARE {id} held => OK"));
     let port = cluster.port(0).to_string();
-    let split = std::thread::spawn(move || crate::common::corering(&["cluster", "split", "0", "--port", &port]));
+    let printed = cluster.dir(0).with_file_name("split.out");
+    let mut split = std::process::Command::new(env!("CARGO_BIN_EXE_corering"));
+    split.args(["cluster", "split", "0", "--port", &port]).stdout(std::fs::File::create(&printed).unwrap());
+    let split = std::thread::spawn(move || split.output().unwrap());
     let mut count = 0;
-    crate::common::until("the log names the cause", || {
+    crate::common::until("the log and the tools name the cause", || {
         // Unlike EXEC, this is not repeated after a refused prepare.
         let id = client.text("TX.BEGIN");
         count += 1;
         client.ok(&format!("TX.SET {id} {{b}}{count} 1"));
         client.integer(&format!("TX.COMMIT {id}"));
-        cluster.logs().contains("group 0 cannot split until its prepared transactions")
+        let has_cause = |text: String| text.contains("group 0 cannot split until its prepared transactions");
+        has_cause(cluster.logs())
+            && has_cause(std::fs::read_to_string(&printed).unwrap())
+            && [&["cluster"][..], &["cluster", "balance", "--dry"]]
+                .iter()
+                .all(|it| cluster.run(it).is_ok_and(has_cause))
     });
     client.integer("TX.COMMITPREPARED held");
     assert!(split.join().unwrap().status.success());

@@ -87,13 +87,16 @@ fn grow(node: &Node) -> Result<String, Refusal> {
 
 /// `slots` are those that the operator saw, so that a repeated command splits nothing more.
 fn split(groups: &Groups, slots: &str) -> Result<String, Refusal> {
-    await_leaders(groups)?;
+    let view = await_leaders(groups)?;
     let Some(whole) = groups.slot_map().ranges().iter().copied().find(|range| range.to_string() == slots) else {
         return Ok(format!("The slots {slots} are split."));
     };
     groups.request_split(whole).map_err(Refusal::Refused)?;
     await_reports(groups)?;
-    Err(Refusal::Wait(format!("{IN_PROGRESS}splitting group {}", GroupId::of(whole))))
+    // Groups split one at a time, so the obstacle may be in another.
+    let obstacles = view.groups.keys().filter_map(|group| status::split_obstacle(&view, *group));
+    let progress = format!("{IN_PROGRESS}splitting group {}", GroupId::of(whole));
+    Err(Refusal::Wait(obstacles.fold(progress, |all, one| all + "; " + &one)))
 }
 
 fn await_reports(groups: &Groups) -> Result<(), Refusal> {
@@ -109,8 +112,10 @@ fn balance(node: &Node, is_dry: bool) -> Result<String, Refusal> {
     let planned =
         [groups.plan(&view, &running), Vec::from_iter(root_voters::next_step(node).map(Order::Move))].concat();
     let Some(next) = running.iter().chain(&planned).next() else { return check_balanced(groups, &view) };
-    let describe =
-        |order: &Order| status::progress(&view, order.group()).fold(order.to_string(), |all, one| all + "; " + &one);
+    let describe = |order: &Order| {
+        let details = status::progress(&view, order.group()).chain(status::split_obstacle(&view, order.group()));
+        details.fold(order.to_string(), |all, one| all + "; " + &one)
+    };
     let lines = running
         .iter()
         .map(|order| format!("running: {}", describe(order)))

@@ -96,13 +96,20 @@ fn unequal_settings(view: &View, applied: Policy) -> Vec<String> {
 fn describe_group(view: &View, orders: &[Order], health: &GroupHealth) -> GroupReport {
     let (id, slots) = (GroupId::of(health.slots), health.slots);
     let mut state = Vec::from_iter(orders.iter().filter(|order| order.group() == id).map(ToString::to_string));
-    state.extend(progress(view, id).chain(health.problems.iter().cloned()));
+    state.extend(progress(view, id).chain(split_obstacle(view, id)).chain(health.problems.iter().cloned()));
     let (voters, table_bytes) =
         view.groups.get(&id).map(|it| (it.members.voters.clone(), it.table_bytes)).unwrap_or_default();
     if state.is_empty() && !voters.iter().all(|node| view.is_pure(*node, slots)) {
         state.push("a replica is opening, or compacting after a split".to_owned());
     }
     GroupReport { slots, leader: health.leader, voters, table_bytes, state: state.join("; ") }
+}
+
+/// Says so if a prepared transaction keeps a group from splitting.
+pub(crate) fn split_obstacle(view: &View, group: GroupId) -> Option<String> {
+    view.replica(view.groups.get(&group)?.leader?, group)?
+        .is_split_blocked
+        .then(|| format!("group {group} cannot split until its prepared transactions are decided (see TX.PREPARED)"))
 }
 
 /// A phrase for each snapshot of a group that a node is receiving.
