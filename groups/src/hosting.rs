@@ -269,6 +269,7 @@ impl Groups {
         while self.now_ns() < deadline_ns
             && let status = local.raft.status()
             && status.leader.is_none_or(|leader| leader == status.id)
+            && status.members.iter().any(|member| member.is_voter && member.id != status.id)
         {
             executor.sleep(self.tick() / 4).await;
         }

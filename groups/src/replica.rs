@@ -29,7 +29,7 @@ pub struct LocalReplica {
     pub raft: Arc<RaftNode>,
     pub reads: Arc<ReplicaReads>,
     pub monitor: Arc<HealthMonitor>,
-    /// Ends [`Groups::follow_and_lead`], once the replica follows.
+    /// Ends [`Groups::follow_and_lead`], once the replica follows. The root group's leader resigns for that.
     pub stop: Event,
     pub(crate) host: Arc<dyn Host>,
     state: Mutex<ReplicaState>,
@@ -242,7 +242,16 @@ impl Groups {
         self.env.start_serving(leader, &**executor).await;
         set_leader(Some(Arc::clone(leader)));
         let duties = async { Ok(Some(self.run_duties(leader, executor).await)) };
-        let resignation = or(async { leadership.wait().await.map(|()| None) }, duties).await;
+        let stopped = async {
+            // A data group's duties end by themselves, after its running requests.
+            if !local.group.is_root() {
+                return std::future::pending().await;
+            }
+            local.stop.wait().await;
+            local.stop.set();
+            Ok(Some(Resignation::Transfer(None)))
+        };
+        let resignation = or(async { leadership.wait().await.map(|()| None) }, or(stopped, duties)).await;
         if planted(Canary::ServeDuringSplit)
             && let Ok(Some(Resignation::Split(halves))) = resignation
         {

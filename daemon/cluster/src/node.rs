@@ -349,10 +349,14 @@ impl Node {
     /// Stops the follower replica before the process exits, and waits for it.
     pub fn stop_follower(&self) {
         self.stop_groups();
+        // The replica may have been elected since the node began to stop. Nobody uses that engine.
+        self.notify_engine_closed();
         self.groups.root.stop.set();
         // The sender is dropped when the thread exits. Whatever the replica has not applied by then
         // is in the log.
-        let _ = self.ended.lock().recv_timeout(SHUTDOWN_TIMEOUT);
+        if self.ended.lock().recv_timeout(SHUTDOWN_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout) {
+            tracing::warn!("the replica has not closed in time; the next start recovers it from its log");
+        }
     }
 
     /// The leader that serves clients now. Also `None` while it is unknown whether the leader meets
