@@ -123,6 +123,23 @@ fn statistics_saves_and_settings_cover_all_groups() {
     assert!(admin(&cluster, &["lead", "0"]).contains("already the leader of the root group"));
 }
 
+/// Gives a complete backup the markers that a killed or failed coordinator leaves.
+fn check_interrupted_backups(backup: &Path, target: &Path) {
+    let mut names = backup.read_dir().unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let name = names.find(|name| name.starts_with("complete-")).unwrap();
+    let (complete, later) = (backup.join(&name), backup.join(name.replace("complete-", "started-9")));
+    std::fs::write(&later, "").unwrap();
+    assert!(tool(0, &["check"], &[backup]).contains("the latest backup was interrupted"));
+    for (removed, cause) in [(&complete, "the backup was interrupted"), (&later, "the backup has failed")] {
+        std::fs::remove_file(removed).unwrap();
+        for said in [tool(1, &["check"], &[backup]), tool(1, &["restore"], &[backup, target])] {
+            assert!(said.contains(cause) && said.contains("Repeat the backup") && !said.contains("damaged"), "{said}");
+        }
+    }
+    std::fs::write(complete, "").unwrap();
+    assert!(!tool(0, &["check"], &[backup]).contains("interrupted"));
+}
+
 #[test]
 fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     let home = tempfile::tempdir().unwrap();
@@ -147,7 +164,7 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
         let report: serde_json::Value = tool(0, &["backup", "--json"], &[&cluster.dir(0), &backup]).parse().unwrap();
         report["bytes_there"].as_u64() > Some(2_000_000)
     });
-    tool(0, &["check"], &[&backup]);
+    check_interrupted_backups(&backup, &restored);
     tool(0, &["restore"], &[&backup, &restored]);
     expect(&mut Server::start_in(&restored, &[]).client(), "DBSIZE => 22\nMGET a b => 2 2");
 

@@ -41,7 +41,7 @@ const COMPLETE: &str = "complete";
 
 /// Names one backup of a cluster. A later backup in the same directory has a greater id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct BackupId {
+pub(crate) struct BackupId {
     unix_ms: u64,
     cluster: u64,
 }
@@ -261,13 +261,38 @@ pub(crate) struct GroupBackup {
     pub image: BackupRoot,
 }
 
+const GATHER_PARTS: &str = "After `--per-node`, copy the directories of all nodes into one";
+
+fn incomplete_error(source: &Arc<dyn Fs>, cause: &str) -> Error {
+    Error::invalid(format!("{} is not a complete backup of a cluster: {cause}", source.root().display()))
+}
+
+/// Returns the id of the latest complete backup. If there is none, the error says why.
+pub(crate) fn require_complete(source: &Arc<dyn Fs>) -> Result<BackupId> {
+    const ADVICE: &str =
+        "Nothing can be restored from it. Repeat the backup into the same directory, which reuses its tables";
+    let cause = match latest(source)? {
+        Some(id) => return Ok(id),
+        None if has_interrupted_backup(&list(source, "")?) => {
+            format!("the backup was interrupted, or is still running. {ADVICE}")
+        }
+        None => format!("the backup has failed, or this is only one node's part. {ADVICE}. {GATHER_PARTS} instead"),
+    };
+    Err(incomplete_error(source, &cause))
+}
+
+/// Whether the latest backup that was started among these entries is not complete.
+pub(crate) fn has_interrupted_backup(names: &[String]) -> bool {
+    let latest = |kind| names.iter().filter_map(|name| BackupId::of_file(kind, name)).max();
+    latest(STARTED) > latest(COMPLETE)
+}
+
 /// Returns the groups of the latest backup in the order of their slots, and the root group last.
 pub(crate) fn read_groups(source: &Arc<dyn Fs>) -> Result<Vec<GroupBackup>> {
-    let incomplete = |cause: &str| {
-        let (dir, hint) = (source.root(), "After `--per-node`, copy the directories of all nodes into one");
-        Error::invalid(format!("{} is not a complete backup of a cluster: {cause}. {hint}", dir.display()))
-    };
-    let id = latest(source)?.ok_or_else(|| incomplete("it has no file `complete-…`"))?;
+    read_groups_of(source, require_complete(source)?)
+}
+
+pub(super) fn read_groups_of(source: &Arc<dyn Fs>, id: BackupId) -> Result<Vec<GroupBackup>> {
     let mut groups = Vec::new();
     for dir in list(source, "")?.into_iter().filter(|name| is_group_dir(name)).map(PathBuf::from) {
         let path = dir.join(id.file(BACKUP_ROOT_FILE));
@@ -284,5 +309,5 @@ pub(crate) fn read_groups(source: &Arc<dyn Fs>) -> Result<Vec<GroupBackup>> {
         return Ok(groups);
     }
     let found = Vec::from_iter(groups.iter().map(|group| group.dir.display().to_string()));
-    Err(incomplete(&format!("it has only the groups [{}]", found.join(", "))))
+    Err(incomplete_error(source, &format!("it has only the groups [{}]. {GATHER_PARTS}", found.join(", "))))
 }

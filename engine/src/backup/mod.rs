@@ -26,7 +26,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub use groups::{BackupTarget, ClusterBackup, ClusterBackupOptions, GroupCapture, ROOT_GROUP_DIR};
-pub(crate) use groups::{is_cluster_backup, is_group_dir, read_groups};
+pub(crate) use groups::{has_interrupted_backup, is_cluster_backup, is_group_dir, read_groups, require_complete};
 pub(crate) use merge::merge_groups;
 pub use restore::{RestoreOptions, RestoreReport, restore, restore_on, restore_with_key};
 pub(crate) use restore::{

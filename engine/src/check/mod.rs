@@ -38,7 +38,7 @@ use corering_runtime::{Fs, Host, LockError, OpenMode};
 use corering_txn::outcome;
 use corering_wal::journal_file::JournalContents;
 
-use crate::backup::{BACKUP_ROOT_FILE, is_cluster_backup};
+use crate::backup::{BACKUP_ROOT_FILE, has_interrupted_backup, is_cluster_backup, require_complete};
 use crate::copy_detector;
 use crate::encryption::{EncryptionKey, check_keyring, check_unlocked, unlock};
 
@@ -90,8 +90,15 @@ pub async fn check_on(host: Arc<dyn Host>, progress: &mut dyn FnMut(CheckProgres
     }
     let names = crate::backup::list(&fs, "")?;
     let has = |wanted| names.iter().any(|name| name == wanted);
+    if has_interrupted_backup(&names) {
+        out.note(
+            fs.root(),
+            "the latest backup was interrupted, so repeat it; the one before it is checked, and a restore uses that",
+        );
+    }
     if is_cluster_backup(&names) {
         let _lock = lock_to_read(&fs)?;
+        require_complete(&fs)?;
         groups::check_backup(&fs, &mut out);
         return Ok(out.report);
     }
