@@ -99,7 +99,7 @@ soak_seeds() {
     WALKS=20000 bash scripts/cargo.sh test corering-raft --lib random_walk
     CORERING_TEST_FAILOVERS=1000 bash scripts/cargo.sh test corering --test all --test anchor -- cluster_exactly_once
     CORERING_TEST_ROLE=follower bash scripts/cargo.sh test corering --test all --test anchor
-    bash scripts/cargo.sh test corering --test all --test anchor -- --ignored group_operations
+    bash scripts/cargo.sh test corering --test all --test anchor -- --ignored group_operations group_restore
     mapfile -t skipped < <(sed '/^#/d; s/^/--skip\n/' scripts/grown-differences.txt)
     CORERING_TEST_ROLE=grown bash scripts/cargo.sh test corering --test all --test anchor -- "${skipped[@]}" \
         {blocking,client_pause,dumps,eviction,field_expiry,locks,migrate,pipelines,pubsub,revocation,scripts,streams,tracking,transactions,watch}:: \

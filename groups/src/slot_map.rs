@@ -22,6 +22,11 @@ impl GroupId {
         self == GroupId::ROOT
     }
 
+    /// The number that identifies a data group in its frames and files, given that of the root group.
+    pub fn raft_cluster(self, root: u64) -> u64 {
+        root.wrapping_add(u64::from(self.0) + 1)
+    }
+
     pub(crate) fn dir_name(self) -> String {
         if self.is_root() { ROOT_GROUP_DIR.to_owned() } else { format!("{:05}", self.0) }
     }

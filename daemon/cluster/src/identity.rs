@@ -16,6 +16,8 @@ use serde_json::{Value, json};
 
 use super::catalog::Snapshot;
 use super::directory_lock::{DirectoryLock, create_node_file};
+use super::groups::roster::Roster;
+use super::groups::share::Share;
 use super::node_dir::NodeDir;
 use super::node_info::NodeInfo;
 use super::removals::Removals;
@@ -38,6 +40,10 @@ pub struct NodeIdentity {
     pub is_removed: bool,
     /// The cluster's users and settings, as this node last knew them.
     pub catalog: Arc<Snapshot>,
+    /// The groups that were restored here, until the node first runs.
+    pub(crate) share: Option<Share>,
+    /// Only the first node of a restored cluster has one.
+    pub(crate) roster: Option<Roster>,
 }
 
 pub fn hex(bytes: &[u8]) -> String {
@@ -82,6 +88,8 @@ impl NodeIdentity {
                     removals: Removals::default(),
                     is_removed: false,
                     catalog: Arc::default(),
+                    share: None,
+                    roster: None,
                 };
                 create_node_file(dir, identity.encode().as_bytes())?;
                 Ok(identity)
@@ -114,6 +122,8 @@ impl NodeIdentity {
             needs_rebuild,
             removals,
             is_removed,
+            share: if value["share"].is_null() { None } else { Some(Share::from_json(&value["share"])?) },
+            roster: if value["roster"].is_null() { None } else { Some(Roster::from_json(&value["roster"])?) },
             catalog: match value.get("catalog") {
                 Some(saved) => Arc::new(Snapshot::from_json(saved, &Snapshot::default())?),
                 None => Arc::default(),
@@ -134,6 +144,8 @@ impl NodeIdentity {
             "is_left_behind": self.needs_rebuild,
             "removals": self.removals.to_json(),
             "is_removed": self.is_removed,
+            "share": self.share.as_ref().map(Share::to_json),
+            "roster": self.roster.as_ref().map(Roster::to_json),
             "catalog": self.catalog.to_json(&Snapshot::default()),
         })
         .to_string()

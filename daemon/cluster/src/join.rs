@@ -29,6 +29,7 @@ use serde_json::{Value, json};
 use super::access::Protection;
 use super::chunks::FramedChunks;
 use super::directory_lock::DirectoryLock;
+use super::groups::share::{self, Share};
 use super::identity::{NodeIdentity, Secret, random_bytes, unhex};
 use super::invitation::{Invitation, invite, is_address, ticket};
 use super::listener::set_timeouts;
@@ -94,7 +95,7 @@ pub fn check_directory(dir: &NodeDir) -> Result<(), Failure> {
     if is_node(dir)? {
         return if NodeIdentity::load_or_create(dir)?.is_removed { Err(Failure::usage(REMOVED)) } else { Ok(()) };
     }
-    if dir.join(SUPERBLOCK_FILE).exists() {
+    if dir.join(SUPERBLOCK_FILE).exists() && Share::read(dir)?.is_none() {
         return Err(Failure::usage(format!(
             "{} holds a standalone database, for example after `corering cluster alone`. To serve it, remove the setting \
              `join`. To join a cluster, give this node another, empty directory; this one may be the last copy of the data",
@@ -119,7 +120,7 @@ pub(crate) fn cluster_id(secret: &Secret) -> u64 {
     id.as_ref().first_chunk().map_or(1, |bytes| u64::from_le_bytes(*bytes))
 }
 
-fn new_replica_id() -> ReplicaId {
+pub(crate) fn new_replica_id() -> ReplicaId {
     ReplicaId(u64::from_le_bytes(random_bytes()).max(1))
 }
 
@@ -136,6 +137,7 @@ pub fn bootstrap_cluster(dir: &NodeDir, addresses: &AdvertisedAddresses, algorit
     let info = addresses.node_info(addresses.host()?, &identity.tls()?);
     let id = new_replica_id();
     let member = Member { id, node: NodeId(0), is_voter: true, metadata: info.to_bytes().into() };
+    share::bootstrap(dir, &identity, member.node, algorithm)?;
     let bootstrap =
         Bootstrap { cluster: cluster_id(&identity.secret), id, members: vec![member], last_included: LogId::default() };
     Ok(bootstrap.create_with(&dir.host()?.fs(), algorithm)?)
@@ -174,6 +176,14 @@ struct JoinTarget {
     /// A prefix of its fingerprint.
     key: Vec<u8>,
     ticket: String,
+}
+
+impl JoinTarget {
+    fn connect(&self, tls: &NodeTls) -> io::Result<OutgoingStream> {
+        let stream = connect(&self.address, Duration::from_secs(2))?;
+        set_timeouts(&stream, Some(SOCKET_TIMEOUT))?;
+        tls.connect(stream, &self.key)
+    }
 }
 
 fn parse_invitation(join: &str) -> Result<Invitation, Failure> {
@@ -237,12 +247,14 @@ pub fn join(
     }
     if targets.is_empty() {
         let Some(invitation) = resolve_invitation(join, shared_secret, &tls, &should_stop)? else { return Ok(false) };
-        check_empty(dir)?;
-        targets.push(JoinTarget {
-            address: invitation.address,
-            key: invitation.key.to_vec(),
-            ticket: invitation.ticket,
-        });
+        let target =
+            JoinTarget { address: invitation.address, key: invitation.key.to_vec(), ticket: invitation.ticket };
+        match &identity.share {
+            None => check_empty(dir)?,
+            Some(share) if offer_share(share, &target, addresses, &tls, &should_stop)? => {}
+            Some(_) => return Ok(false),
+        }
+        targets.push(target);
     }
     let (mut deadline, mut attempt, mut last_logged) = (Instant::now() + JOIN_TIMEOUT, 0, String::new());
     loop {
@@ -265,6 +277,7 @@ pub fn join(
                             Failure::new(exit::DISK, "cannot parse the leader's reply to the join request")
                         })?;
                     identity.save(&mut lock)?;
+                    share::bootstrap(dir, &identity, member.node, algorithm)?;
                     let started_at = Instant::now();
                     let received = mark_restoring(dir).and_then(|()| {
                         install_snapshot(
@@ -310,6 +323,42 @@ pub fn join(
     }
 }
 
+/// Offers a restored share to the first node, until that has all shares. Returns false if
+/// `should_stop` interrupted it.
+fn offer_share(
+    share: &Share,
+    first: &JoinTarget,
+    addresses: &AdvertisedAddresses,
+    tls: &NodeTls,
+    should_stop: impl Fn() -> bool,
+) -> Result<bool, Failure> {
+    let offer = || {
+        let mut stream = first.connect(tls)?;
+        let about = own_info(addresses, tls, &stream)?.to_json();
+        let request = json!({ "want": "share", "ticket": first.ticket, "about": about, "share": share.to_json() });
+        protocol::call(&mut stream, &request)
+    };
+    let (mut answered_at, mut last_logged) = (Instant::now(), String::new());
+    while !should_stop() {
+        let Err(error) = offer() else { return Ok(true) };
+        let failure = format!("{}: {error}", first.address);
+        match error.kind() {
+            io::ErrorKind::PermissionDenied => return Err(Failure::usage(format!("join: {error}"))),
+            io::ErrorKind::WouldBlock => answered_at = Instant::now(),
+            _ if answered_at.elapsed() > JOIN_TIMEOUT => {
+                return Err(Failure::new(exit::DISK, format!("cannot join the cluster: {failure}")));
+            }
+            _ => {}
+        }
+        if failure != last_logged {
+            tracing::info!("cannot join the cluster yet: {failure}");
+            last_logged = failure;
+        }
+        std::thread::sleep(RETRY_INTERVAL);
+    }
+    Ok(false)
+}
+
 fn request_join(
     dir: &NodeDir,
     target: &JoinTarget,
@@ -318,9 +367,7 @@ fn request_join(
     identity: &NodeIdentity,
     protection: Protection,
 ) -> io::Result<(OutgoingStream, Value)> {
-    let stream = connect(&target.address, Duration::from_secs(2))?;
-    set_timeouts(&stream, Some(SOCKET_TIMEOUT))?;
-    let mut stream = tls.connect(stream, &target.key)?;
+    let mut stream = target.connect(tls)?;
     let info = own_info(addresses, tls, &stream)?;
     // A node that was admitted before has complete fingerprints, and proves that it has the
     // cluster's secrets.

@@ -143,6 +143,11 @@ fn handle_request(
             }
             Err(reply) => protocol::write_message(&mut stream, &reply),
         },
+        Some("share") => {
+            let admit = |info| node.admit_share(&request["share"], &info).map_err(|refusal| refusal.to_json());
+            let refusal = check_invited(key, request, node).and_then(admit).err();
+            protocol::write_message(&mut stream, &refusal.unwrap_or_else(|| json!({})))
+        }
         Some("invitation") => {
             let ends = [key, &node.peers.tls.fingerprint];
             protocol::write_message(
@@ -164,12 +169,8 @@ fn handle_request(
     }
 }
 
-/// The engine that sends a snapshot, and the transfer's progress.
-type SnapshotSender = (Client, Arc<SnapshotTransfer>);
-
-/// Validates a join request. Returns the snapshot's sender and the reply. A follower returns no
-/// sender, and its reply redirects to the leader.
-fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option<SnapshotSender>, Value), Value> {
+/// Returns the description of a node that may ask to join, or the refusal.
+fn check_invited(key: &Fingerprint, request: &Value, node: &Node) -> Result<NodeInfo, Value> {
     const INVALID_INVITATION: &str =
         "the invitation is for another cluster or is older than one hour: run `corering cluster invite` for a new one";
     if node.peers.removals().contains(key) {
@@ -179,7 +180,19 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
         return Err(json!({ "refused": INVALID_INVITATION }));
     }
     let info = request.get("about").and_then(NodeInfo::from_json).filter(|info| info.key == *key);
-    let info = info.ok_or_else(|| json!({ "refused": "the join request has no valid node description" }))?;
+    info.ok_or_else(|| json!({ "refused": "the join request has no valid node description" }))
+}
+
+/// The engine that sends a snapshot, and the transfer's progress.
+type SnapshotSender = (Client, Arc<SnapshotTransfer>);
+
+/// Validates a join request. Returns the snapshot's sender and the reply. A follower returns no
+/// sender, and its reply redirects to the leader.
+fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option<SnapshotSender>, Value), Value> {
+    let info = check_invited(key, request, node)?;
+    if let Some(missing) = node.missing_shares() {
+        return Err(json!({ "wait": missing }));
+    }
     let (status, wait) = (node.group.status(), || json!({ "wait": "the cluster has no leader" }));
     let leader = members::leader(&status).ok_or_else(wait)?;
     if leader.id != status.id {

@@ -105,6 +105,7 @@ pub struct Node {
     pub(super) control: ControlSender,
     /// For joining nodes, if the cluster is encrypted.
     pub(super) keyring: Option<Keyring>,
+    pub(super) offers: Mutex<groups::roster::Offers>,
     is_removed: AtomicBool,
     pub(super) has_served_backup: AtomicBool,
     /// Snapshots that this node is sending, with the number and the client address of each
@@ -149,6 +150,8 @@ impl Node {
         let (lock, identity) = NodeIdentity::lock_and_load(&dir)?;
         let saved_catalog = Arc::clone(&identity.catalog);
         let peer_directory = Arc::new(PeerDirectory::new(lock, identity, access)?);
+        // From now on restored replicas are ordinary ones, which a later join must leave alone.
+        peer_directory.update_identity(|identity| identity.share = None)?;
         let (catalog, catalog_workers) = Catalog::new(Arc::clone(&peer_directory), saved_catalog);
         let links = Arc::new(PeerLinks::new(Arc::clone(&peer_directory) as Arc<dyn Dial>, may_overtake));
         let machine = Arc::new(Machine::new(&dir, false)?);
@@ -225,6 +228,7 @@ impl Node {
             link_handler: Default::default(),
             control: own_control,
             keyring,
+            offers: Mutex::default(),
             is_removed: AtomicBool::new(false),
             has_served_backup: AtomicBool::new(false),
             transfers: Mutex::default(),
@@ -420,6 +424,7 @@ impl Cluster for Node {
             ..report
         };
         groups::status::add_groups(&mut report, &self.groups);
+        report.advice = self.missing_shares().unwrap_or(report.advice);
         report
     }
 

@@ -23,6 +23,7 @@ use serde_json::{Value, json};
 
 use super::access::{LiveAccess, Protection};
 use super::directory_lock::DirectoryLock;
+use super::groups::roster::Roster;
 use super::identity::{NodeIdentity, Secret};
 use super::listener::set_timeouts;
 use super::node_info::NodeInfo;
@@ -229,6 +230,10 @@ impl PeerDirectory {
 
     pub fn removals(&self) -> Removals {
         self.identity.lock().removals.clone()
+    }
+
+    pub(crate) fn roster(&self) -> Option<Roster> {
+        self.identity.lock().roster.clone()
     }
 
     /// Updates the identity, and rewrites the file `node` if it changed.

@@ -4,7 +4,10 @@ use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
-use corering_engine::backup::Backup;
+use corering_cluster::groups::share::{self, Position};
+use corering_cluster::node_dir::NodeDir;
+use corering_engine::backup::{Backup, GroupImages};
+use corering_engine::encryption::unlock_dir;
 use corering_engine::layout::SUPERBLOCK_FILE;
 use corering_engine::{BackupOptions, EncryptionKey, Engine, Error, Options, RestoreOptions, backup};
 use corering_exec::config::Settings;
@@ -65,6 +68,14 @@ pub fn restore_command() -> Command {
                 .value_name("TIME")
                 .requires("log")
                 .help("Stop the replay at this time: 2026-01-31T14:05:09Z (or +02:00), or Unix time in seconds"),
+        )
+        .arg(
+            Arg::new("share")
+                .long("share")
+                .value_name("I/N")
+                .value_parser(value_parser!(Position))
+                .conflicts_with("log")
+                .help("For the backup of a cluster with several groups: restore only the groups of machine I of N, as a node of a new cluster"),
         )
         .arg(encryption::key_flag())
         .arg(json_flag())
@@ -204,16 +215,26 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
     directories::refuse_inside_backup(&dir)?;
     let options = RestoreOptions { until_ms: until };
     let key = encryption::key(matches)?;
-    let restored = backup::restore_with_key(&backup_dir, log.map(PathBuf::as_path), &dir, &options, key.as_ref());
-    let report = restored.map_err(|error| {
-        let is_in_table =
-            matches!(&error, Error::Corrupt { path, .. } if path.extension().is_some_and(|extension| extension == "table"));
+    let with_hint = |error: Error| {
+        let is_in_table = matches!(&error, Error::Corrupt { path, .. } if path.extension().is_some_and(|extension| extension == "table"));
         let mut failure = Failure::from(error);
         if is_in_table {
             failure.message += "; `corering salvage` copies the intact part of a backup";
         }
         failure
-    })?;
+    };
+    let (position, dir) = (matches.get_one::<Position>("share"), NodeDir::new(dir, key.clone()));
+    let report = match position {
+        Some(position) => {
+            let images = GroupImages::read(unlock_dir(&backup_dir, key.as_ref())?.fs())?;
+            share::restore(&images, *position, &dir)?
+        }
+        None => {
+            share::discard_interrupted(&dir)?;
+            backup::restore_with_key(&backup_dir, log.map(PathBuf::as_path), &dir, &options, key.as_ref())
+                .map_err(with_hint)?
+        }
+    };
     if report.lost_ranges > 0 {
         warn(&format!(
             "{} key ranges were lost with damaged blocks before the backup was taken; `corering check` lists them",
@@ -233,12 +254,15 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
         });
         return exit::print(format_args!("{report}\n"));
     }
+    let (part, remark) = match position {
+        Some(position) => (format!("share {position} of "), position.next_step().to_owned()),
+        None => (String::new(), format!("{} commits replayed from the log", report.commits_from_logs)),
+    };
     exit::print(format_args!(
-        "{}: the database as of {}, in {} tables of {} bytes; {} commits replayed from the log\n",
+        "{}: {part}the database as of {}, in {} tables of {} bytes; {remark}\n",
         dir.display(),
         format_timestamp(report.wall_ms),
         report.tables,
         report.bytes,
-        report.commits_from_logs,
     ))
 }

@@ -38,8 +38,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 pub const NO_LEADER: &str = "CLUSTERDOWN the cluster has no leader: a quorum of the voters is required";
 pub const ALREADY_A_NODE: &str = "this server is already a cluster node";
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
-const WAITS_FOR_START: &str = "CLUSTERDOWN this server has cluster-secret-file and an empty directory: run \
-    `corering cluster start` to create a cluster, or restart it with `join` to enter the existing one";
+const WAITS_FOR_START: &str = "CLUSTERDOWN this server has cluster-secret-file and an empty directory, or a restored share: \
+    run `corering cluster start` to create a cluster, or restart it with `join` to enter the existing one";
 
 /// The client state that the leader needs to run a forwarded command.
 #[derive(Clone, Default)]

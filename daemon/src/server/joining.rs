@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use corering_cluster::control::ControlEvent;
+use corering_cluster::groups::share::Share;
 use corering_cluster::join;
 use corering_cluster::join::AdvertisedAddresses;
 use corering_cluster::node_dir::NodeDir;
@@ -39,10 +40,14 @@ pub fn receive_snapshot(
     metrics.set_transfer(&transfer);
     metrics.set_node(Weak::new(), settings.dir.clone());
     let should_stop = || program.events.try_iter().any(|event| matches!(event, ControlEvent::Stop { .. }));
+    let waiting = match Share::read(&NodeDir::of(settings))? {
+        Some(_) => "joining: waiting for all shares of the restore; see `corering cluster` at the first node",
+        None => "joining: no snapshot has started yet; `join` must name a node's cluster port",
+    };
     std::thread::scope(|scope| {
         let ((_running, ended), watched) = (mpsc::channel::<()>(), &*transfer);
         let reporter = std::thread::Builder::new().name("corering-progress".to_owned());
-        if let Err(error) = reporter.spawn_scoped(scope, move || report_progress(watched, &ended)) {
+        if let Err(error) = reporter.spawn_scoped(scope, move || report_progress(watched, waiting, &ended)) {
             tracing::warn!(%error, "cannot start the thread that reports snapshot transfer progress");
         }
         let join = settings.join.as_deref().unwrap_or_default();
@@ -51,7 +56,7 @@ pub fn receive_snapshot(
 }
 
 /// Reports progress to the log and the service manager until the sender of `ended` is dropped.
-fn report_progress(transfer: &SnapshotTransfer, ended: &mpsc::Receiver<()>) {
+fn report_progress(transfer: &SnapshotTransfer, waiting: &str, ended: &mpsc::Receiver<()>) {
     let interval = notify::watchdog_interval().map_or(SAMPLE_INTERVAL, |interval| interval.min(SAMPLE_INTERVAL));
     let (mut logged_at, mut progressed_at, mut before) = (Instant::now(), Instant::now(), transfer.progress());
     loop {
@@ -60,7 +65,7 @@ fn report_progress(transfer: &SnapshotTransfer, ended: &mpsc::Receiver<()>) {
             progressed_at = Instant::now();
         }
         let status = match progress.bytes_total {
-            0 => "joining: no snapshot has started yet; `join` must name a node's cluster port".to_owned(),
+            0 => waiting.to_owned(),
             _ => format!("receiving a snapshot from the leader: {}", describe(progress)),
         };
         if progressed_at.elapsed() < STALL_MAX {
@@ -78,9 +83,10 @@ fn report_progress(transfer: &SnapshotTransfer, ended: &mpsc::Receiver<()>) {
 
 /// A server that is configured for a cluster and has no data may be the first node, or one that
 /// lost its disk. In the second case an empty database at its address would accept writes that the
-/// cluster never sees.
-pub fn must_wait_for_start(settings: &Settings) -> bool {
-    settings.cluster_secret_file.is_some() && !settings.dir.join(SUPERBLOCK_FILE).exists()
+/// cluster never sees. The first share of a restore waits too.
+pub fn must_wait_for_start(settings: &Settings) -> Result<bool, Failure> {
+    Ok(settings.cluster_secret_file.is_some() && !settings.dir.join(SUPERBLOCK_FILE).exists()
+        || Share::read(&NodeDir::of(settings))?.is_some())
 }
 
 /// Serves no data until `corering cluster start`. Returns true if the directory is now the first
@@ -94,11 +100,13 @@ pub fn wait_for_start(program: &mut ProcessState) -> Result<bool, Failure> {
     let admin = AdminService { node: None, access: Arc::clone(&program.access), control: program.control.clone() };
     let relay = Relay::start(admin)?;
     relay.listen(sockets.shards.into_iter().flatten().collect())?;
-    tracing::warn!(
-        "not serving data: {} is empty and cluster-secret-file is set. For a new cluster run `corering cluster \
-         start`. If this node has lost its data, restart it with `join` set to another node's cluster address",
-        dir.display()
-    );
+    if Share::read(&NodeDir::of(&program.settings))?.is_none() {
+        tracing::warn!(
+            "not serving data: {} is empty and cluster-secret-file is set. For a new cluster run `corering cluster \
+             start`. If this node has lost its data, restart it with `join` set to another node's cluster address",
+            dir.display()
+        );
+    }
     announce(program, &sockets.addresses.join(", "), "waiting for `corering cluster start`")?;
     let interval = notify::watchdog_interval().map_or(SAMPLE_INTERVAL, |interval| interval.min(SAMPLE_INTERVAL));
     let first_node = loop {

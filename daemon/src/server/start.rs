@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use corering_cluster::control::ControlSender;
+use corering_cluster::groups::share;
 use corering_cluster::node_dir::NodeDir;
 use corering_cluster::{chaos, join};
 use corering_engine::Engine;
@@ -29,11 +30,13 @@ pub fn check(settings: &Settings) -> Result<(), Failure> {
     directories::refuse_backup(&settings.dir)?;
     corering_engine::encryption::check_keyring(&settings.dir, settings.encryption_key.as_ref())?;
     // A directory that is already a node needs no invitation.
-    if let Some(setting) = &settings.join
-        && matches!(join::is_node(&NodeDir::of(settings)), Ok(false))
-    {
-        join::check_directory(&NodeDir::of(settings))?;
-        join::check_setting(setting, shared_secret.as_ref())?;
+    let dir = NodeDir::of(settings);
+    if matches!(join::is_node(&dir), Ok(false)) {
+        share::check(&dir, settings.join.as_deref())?;
+        if let Some(setting) = &settings.join {
+            join::check_directory(&dir)?;
+            join::check_setting(setting, shared_secret.as_ref())?;
+        }
     }
     users::load(settings).map(drop).map_err(Failure::usage)
 }
@@ -51,7 +54,7 @@ pub fn serve(mut settings: Settings, levels: LevelHandle, config_file: Option<&P
     let config_file = config_file.map(|path| path.display().to_string()).unwrap_or_default();
     let mut program = ProcessState::new(settings, levels, config_file, control, events)?;
     let first =
-        if joining::must_wait_for_start(&program.settings) { joining::wait_for_start } else { serve_standalone };
+        if joining::must_wait_for_start(&program.settings)? { joining::wait_for_start } else { serve_standalone };
     if is_node || first(&mut program)? { cluster_node::run(&mut program) } else { Ok(()) }
 }
 

@@ -32,14 +32,14 @@ fn refuse(args: &[&str], reason: &str) {
     assert_refused::<()>(Err((output.status, String::from_utf8(output.stderr).unwrap())), reason);
 }
 
-fn new_key(dir: &Path, name: &str) -> String {
+pub fn new_key(dir: &Path, name: &str) -> String {
     let path = text(&dir.join(name));
     run(&["encryption", "generate", &path]);
     path
 }
 
 /// The files that show the secret, as text or in hexadecimal, or a field of a node's identity.
-fn leaks(dir: impl AsRef<Path>) -> String {
+pub fn leaks(dir: impl AsRef<Path>) -> String {
     let patterns = ["-e", SECRET, "-e", "546f70536563726574", "-e", "\"secret\""];
     let output = Command::new("grep").arg("-rlaF").args(patterns).arg(dir.as_ref()).env("LC_ALL", "C").output();
     String::from_utf8(output.unwrap().stdout).unwrap()

@@ -12,7 +12,7 @@ use crate::common::{Client, Server, corering, until};
 use crate::operations::{metrics_port, scrape};
 
 /// A cluster of one node, which gets `own` besides the common `flags`.
-fn first_node(flags: &[&'static str], own: &[&str], prepare: impl FnOnce(&Cluster)) -> Cluster {
+pub fn first_node(flags: &[&'static str], own: &[&str], prepare: impl FnOnce(&Cluster)) -> Cluster {
     let failover: &str = std::env::var("CORERING_TEST_FAILOVER_MS").unwrap_or("1000".to_owned()).leak();
     let common = ["--metrics", "127.0.0.1:0", "--segment-bytes", "1mb", "--failover", failover];
     let mut cluster = Cluster::unstarted([flags, &common].concat().leak());
@@ -22,14 +22,14 @@ fn first_node(flags: &[&'static str], own: &[&str], prepare: impl FnOnce(&Cluste
     cluster
 }
 
-fn join(cluster: &mut Cluster, node: usize, flags: &[&str]) {
+pub fn join(cluster: &mut Cluster, node: usize, flags: &[&str]) {
     let invitation = cluster.invitation("invite");
     cluster.nodes.resize_with(4, || None);
     cluster.start(node, &[&["--join", &invitation], flags].concat());
 }
 
 #[track_caller]
-fn tool(status: i32, words: &[&str], paths: &[&Path]) -> String {
+pub fn tool(status: i32, words: &[&str], paths: &[&Path]) -> String {
     let output = corering(&[words, &Vec::from_iter(paths.iter().map(|path| path.to_str().unwrap()))].concat());
     assert_eq!(output.status.code(), Some(status), "{output:?}");
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
@@ -51,7 +51,7 @@ fn status(cluster: &Cluster) -> String {
 }
 
 #[track_caller]
-fn await_status(cluster: &Cluster, wanted: &str) {
+pub fn await_status(cluster: &Cluster, wanted: &str) {
     let mut last = String::new();
     until(wanted, || {
         let before = std::mem::replace(&mut last, status(cluster));
@@ -64,7 +64,7 @@ fn await_status(cluster: &Cluster, wanted: &str) {
 }
 
 /// Writes 100 KB that do not compress.
-fn set_random(client: &mut Client, number: u64) -> Value {
+pub fn set_random(client: &mut Client, number: u64) -> Value {
     let mut value = vec![0; 100_000];
     fastrand::Rng::with_seed(number).fill(&mut value);
     client.call(&[b"SET".to_vec(), format!("key:{number}").into_bytes(), value])

@@ -36,6 +36,7 @@ mod eviction;
 mod field_expiry;
 mod geo;
 mod group_operations;
+mod group_restore;
 mod history;
 mod hostile_clients;
 mod large_collections;

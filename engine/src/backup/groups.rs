@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
 use corering_base::layout::SUPERBLOCK_FILE;
 use corering_base::pending::{Pending, pending};
 use corering_base::slots::SlotRange;
@@ -47,7 +48,7 @@ pub(crate) struct BackupId {
 }
 
 impl BackupId {
-    fn file(self, kind: &str) -> PathBuf {
+    pub fn file(self, kind: &str) -> PathBuf {
         format!("{kind}-{}-{:016x}", self.unix_ms, self.cluster).into()
     }
 
@@ -259,6 +260,11 @@ pub(crate) struct GroupBackup {
     pub dir: PathBuf,
     pub slots: SlotRange,
     pub image: BackupRoot,
+}
+
+/// The highest commit number that any of the groups had used or reserved.
+pub(super) fn last_issued(groups: &[GroupBackup]) -> CommitTs {
+    groups.iter().map(|group| group.image.at.max(group.image.superblock.reserved_commits)).max().unwrap_or_default()
 }
 
 const GATHER_PARTS: &str = "After `--per-node`, copy the directories of all nodes into one";

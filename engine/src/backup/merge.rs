@@ -25,7 +25,7 @@ use corering_lsm::source::Source;
 use corering_lsm::table_set::{Run, open_table};
 use corering_runtime::{Executor, Fs, Host};
 
-use super::groups::{GroupBackup, read_groups};
+use super::groups::{GroupBackup, last_issued, read_groups};
 use super::restore::{begin_restore, finish_restore, restored_env};
 use super::{RestoreReport, TableCopier, backup_table_path, open_backup_table, restored_superblock};
 use crate::encryption::copy_keyring;
@@ -62,9 +62,11 @@ pub(crate) async fn merge_groups(
     let (fs, mut merged) = (host.fs(), Merged::default());
     let root = &groups[groups.len() - 1].image;
     let at = groups.iter().map(|group| group.image.at).fold(root.at, Ord::max);
-    let issued = groups.iter().map(|group| group.image.superblock.reserved_commits).fold(at, Ord::max);
-    let superblock =
-        Superblock { slots: None, set_backs: Default::default(), ..restored_superblock(root, issued, &**host) };
+    let superblock = Superblock {
+        slots: None,
+        set_backs: Default::default(),
+        ..restored_superblock(root, last_issued(groups), &**host)
+    };
     let (_lock, env) = (begin_restore(&fs)?, restored_env(&**host, &superblock));
     copy_keyring(source, &fs)?;
     let (mut manifests, mut next_file) = (Vec::new(), 1);

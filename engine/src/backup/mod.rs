@@ -15,6 +15,7 @@ mod create;
 mod emptiness;
 mod groups;
 mod merge;
+mod replicas;
 mod restore;
 mod snapshot_source;
 mod snapshot_target;
@@ -28,6 +29,7 @@ use std::sync::Arc;
 pub use groups::{BackupTarget, ClusterBackup, ClusterBackupOptions, GroupCapture, ROOT_GROUP_DIR};
 pub(crate) use groups::{has_interrupted_backup, is_cluster_backup, is_group_dir, read_groups, require_complete};
 pub(crate) use merge::merge_groups;
+pub use replicas::GroupImages;
 pub use restore::{RestoreOptions, RestoreReport, restore, restore_on, restore_with_key};
 pub(crate) use restore::{
     begin_restore, check_openable, open_backup_table, remove_restore_marker as forget_mark, restored_env,

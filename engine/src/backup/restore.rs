@@ -121,10 +121,23 @@ pub async fn restore_on(
     };
     let _lock = begin_restore(&fs)?;
     copy_keyring(source, &fs)?;
-    let (at, wall_ms) = replay.as_ref().map_or((backup.at, backup.wall_ms), ArchiveReplay::end);
-    let clock = host.clock();
+    let at = replay.as_ref().map_or(backup.at, |replay| replay.end().0);
     let superblock = restored_superblock(&backup, at, &**host);
-    let env = restored_env(&**host, &superblock);
+    restore_image(executor, source, Path::new(""), &backup, replay, &superblock, &**host).await
+}
+
+/// Completes a restore that has begun in `host`'s directory. The image's tables are in `dir` of `source`.
+pub(super) async fn restore_image(
+    executor: &Rc<dyn Executor>,
+    source: &Arc<dyn Fs>,
+    dir: &Path,
+    backup: &BackupRoot,
+    replay: Option<ArchiveReplay>,
+    superblock: &Superblock,
+    host: &dyn Host,
+) -> Result<RestoreReport> {
+    let (at, wall_ms) = replay.as_ref().map_or((backup.at, backup.wall_ms), ArchiveReplay::end);
+    let (clock, env) = (host.clock(), restored_env(host, superblock));
     let mut restorer = Restorer {
         copier: TableCopier::urgent(Rc::clone(executor), &clock),
         source,
@@ -133,17 +146,17 @@ pub async fn restore_on(
     };
     for shard in &backup.shards {
         create_shard(&env, shard.manifest.shard)?;
-        restorer.copy_tables(shard).await?;
+        restorer.copy_tables(dir, shard).await?;
     }
     let mut manifests: Vec<Manifest> = backup.shards.iter().map(|shard| restorer.manifest(shard, at)).collect();
     if let Some(replay) = replay {
         restorer.report.commits_from_logs =
             replay.apply(&restorer.copier, &env, &mut manifests, clock.wall_ms()).await?;
     }
-    finish_restore(&fs, &manifests, &superblock)?;
+    finish_restore(&env.fs, &manifests, superblock)?;
     let tables = manifests.iter().flat_map(|manifest| manifest.runs.iter().flatten());
     let (tables, bytes) = tables.fold((0, 0), |(count, bytes), table| (count + 1, bytes + table.bytes));
-    Ok(RestoreReport { tables, bytes, lost_ranges: lost_ranges(&backup).len() as u64, ..restorer.report })
+    Ok(RestoreReport { tables, bytes, lost_ranges: lost_ranges(backup).len() as u64, ..restorer.report })
 }
 
 /// Returns the environment in which to create the shards of a new database.
@@ -276,9 +289,9 @@ struct Restorer<'a> {
 }
 
 impl Restorer<'_> {
-    async fn copy_tables(&mut self, shard: &BackupShard) -> Result<()> {
+    async fn copy_tables(&mut self, dir: &Path, shard: &BackupShard) -> Result<()> {
         for table in shard.tables() {
-            let path = backup_table_path(&table);
+            let path = dir.join(backup_table_path(&table));
             self.copier.check_unless_gap(&open_backup_table(self.source, &table, &path)?).await?;
             let to = ShardPaths::of(table.shard).table(table.meta.id);
             if self.copier.link_or_copy(self.source, &path, &self.env.fs, &to).await? == TransferMethod::Shared {

@@ -21,10 +21,14 @@ pub fn check_backup(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) {
 }
 
 pub async fn check_replicas(host: &dyn Host, out: &mut Findings<'_>) -> Result<()> {
+    // The replicas of a restored share have no Raft state until their node first starts.
+    let is_share =
+        list(&host.fs(), Path::new(""), out).iter().all(|name| name != MEMBER_FILE && name != RESTORING_FILE);
     for name in list(&host.fs(), Path::new(GROUPS_DIR), out).iter().filter(|name| is_group_dir(name)) {
         let fs = host.fs_at(&host.fs().root().join(GROUPS_DIR).join(name))?;
         let names = list(&fs, Path::new(""), out);
-        if names.iter().any(|name| name == RESTORING_FILE) || names.iter().all(|name| name != MEMBER_FILE) {
+        if names.iter().any(|name| name == RESTORING_FILE) || !is_share && names.iter().all(|name| name != MEMBER_FILE)
+        {
             out.note(fs.root(), "an incomplete replica; the node removes it, and fetches it again if it is needed");
         } else {
             check_database(&fs, out).await;

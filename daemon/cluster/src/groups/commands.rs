@@ -108,6 +108,9 @@ fn await_reports(groups: &Groups) -> Result<(), Refusal> {
 
 fn balance(node: &Node, is_dry: bool) -> Result<String, Refusal> {
     let groups = &node.groups;
+    if let Some(missing) = node.missing_shares() {
+        return if is_dry { Ok(missing) } else { Err(Refusal::Wait(format!("{IN_PROGRESS}{missing}"))) };
+    }
     let (view, running) = (await_leaders(groups)?, groups.orders());
     let planned =
         [groups.plan(&view, &running), Vec::from_iter(root_voters::next_step(node).map(Order::Move))].concat();

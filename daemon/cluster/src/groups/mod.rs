@@ -5,6 +5,8 @@
 pub mod commands;
 pub mod recovery;
 pub(crate) mod root_voters;
+pub(crate) mod roster;
+pub mod share;
 pub mod status;
 
 use std::rc::Rc;
@@ -154,11 +156,19 @@ impl Environment for NodeEnvironment {
 }
 
 impl Node {
-    /// Starts the replicas of the data groups, now or when the cluster grows.
+    /// Starts the replicas of the data groups, once the cluster has grown or all its shares are restored.
     pub fn start_groups(self: &Arc<Self>, service: Arc<dyn GroupService>) -> Result<()> {
         self.environment.started.get_or_init(|| (Arc::clone(self), service));
-        let groups = Arc::clone(&self.groups);
-        self.machine.start_thread("corering-groups", move |executor| Box::pin(groups.run(executor)))?.started()
+        let node = Arc::clone(self);
+        let run = async move |executor: Rc<dyn Executor>| {
+            while node.missing_shares().is_some() {
+                executor.sleep(node.failover / 7).await;
+            }
+            Arc::clone(&node.groups).run(executor).await;
+        };
+        self.machine
+            .start_thread("corering-groups", move |executor| Box::pin(async move { run(executor).await }))?
+            .started()
     }
 
     /// Runs work that calls the groups' leaders, and blocks until it is done.

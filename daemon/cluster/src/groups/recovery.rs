@@ -15,7 +15,7 @@ use crate::join::run_on_thread;
 use crate::node_dir::NodeDir;
 
 /// Creates the group's directory if it is missing.
-fn host_of(root: &Arc<dyn Host>, group: GroupId) -> Result<Arc<dyn Host>, Error> {
+pub(super) fn host_of(root: &Arc<dyn Host>, group: GroupId) -> Result<Arc<dyn Host>, Error> {
     if group.is_root() {
         return Ok(Arc::clone(root));
     }
@@ -38,7 +38,7 @@ pub fn stored_replicas(dir: &NodeDir) -> Result<BTreeMap<GroupId, Arc<dyn Host>>
 /// Makes this node the only voter of the named groups. `all` names each of which it has a replica.
 pub fn recover(dir: &NodeDir, names: &[&str]) -> Result<Vec<GroupId>, Failure> {
     let _lock = dir.exclude_node()?;
-    if !dir.join(NODE_FILE).exists() || stored_slots(&dir.host()?.fs())?.is_none() {
+    if !crate::join::is_node(dir)? || !dir.join(NODE_FILE).exists() || stored_slots(&dir.host()?.fs())?.is_none() {
         return Err(Failure::usage(format!("{} does not belong to a cluster with several groups", dir.display())));
     }
     crate::join::check_directory(dir)?;

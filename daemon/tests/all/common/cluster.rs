@@ -95,11 +95,16 @@ impl Cluster {
 
     /// Starts a node. On failure, returns its exit status and log.
     pub fn try_start(&mut self, index: usize, flags: &[&str]) -> Result<(), (ExitStatus, String)> {
+        self.nodes[index] = Some(self.launch(index, flags)?);
+        Ok(())
+    }
+
+    /// Like [`Cluster::try_start`], for nodes that must start at the same time.
+    pub fn launch(&self, index: usize, flags: &[&str]) -> Result<Server, (ExitStatus, String)> {
         let (port, cluster_port) = self.ports[index];
         let cluster_port = cluster_port.to_string();
         let flags = [FLAGS, self.flags, &["--cluster-port", &cluster_port], flags].concat();
-        self.nodes[index] = Some(Server::start_at(port, &self.dir(index), self.home.path(), &flags)?);
-        Ok(())
+        Server::start_at(port, &self.dir(index), self.home.path(), &flags)
     }
 
     /// Returns the tail of each node's log.
