@@ -198,25 +198,8 @@ impl Groups {
             let mut balancer = self.balancer.lock();
             balancer.requested.retain(|slots| view.groups.values().any(|group| group.slots == *slots));
             balancer.recent.retain(|(_, at_ns)| is_recent(*at_ns));
-            balancer.orders.retain(|(order, at_ns)| {
-                let GroupView { slots, leader, members, .. } = &view.groups[&order.group()];
-                // An order that waits for a lost node would delay the group's repair.
-                let is_up = |node: &NodeId| self.is_reporting(&view, *node);
-                match *order {
-                    Order::Split(ordered) => {
-                        *slots == ordered
-                            && is_recent(*at_ns)
-                            && (members.voters.iter().all(is_up) || layout.next_repair().is_none())
-                    }
-                    Order::Lead { to, .. } => *leader != Some(to) && is_recent(*at_ns) && is_up(&to),
-                    Order::Move(Move { from, to, .. }) => {
-                        let is_open = from.map_or(!members.contains(to), |from| {
-                            members.contains(from) && !members.voters.contains(&to)
-                        });
-                        is_open && layout.state(to) == NodeState::Active && layout.has_space(to, 1)
-                    }
-                }
-            });
+            let is_up = |node: &NodeId| self.is_reporting(&view, *node);
+            balancer.orders.retain(|(order, at_ns)| stays_in_force(&view, &layout, *order, is_recent(*at_ns), is_up));
             balancer.orders()
         };
         let plan = self.plan(&view, &in_force);
@@ -236,6 +219,28 @@ impl Groups {
                 orders.push((order, now_ns));
                 recent.extend(matches!(order, Order::Lead { .. }).then_some((order, now_ns)));
             }
+        }
+    }
+}
+
+/// A group has one order at a time, so one that waits for a lost node would delay its repair.
+fn stays_in_force(
+    view: &View,
+    layout: &Layout,
+    order: Order,
+    is_recent: bool,
+    is_up: impl Fn(&NodeId) -> bool,
+) -> bool {
+    let GroupView { slots, leader, members, .. } = &view.groups[&order.group()];
+    match order {
+        Order::Split(ordered) => {
+            *slots == ordered && is_recent && (members.voters.iter().all(is_up) || layout.next_repair().is_none())
+        }
+        Order::Lead { to, .. } => *leader != Some(to) && is_recent && is_up(&to),
+        Order::Move(Move { from, to, .. }) => {
+            let is_open =
+                from.map_or(!members.contains(to), |from| members.contains(from) && !members.voters.contains(&to));
+            is_open && layout.state(to) == NodeState::Active && layout.has_space(to, 1)
         }
     }
 }
@@ -275,5 +280,36 @@ fn is_ready(view: &View, order: Order) -> bool {
         Order::Split(_) => members.voters.iter().all(|node| view.is_pure(*node, *slots)),
         Order::Move(_) => leader.is_some_and(|leader| view.is_pure(leader, *slots)),
         Order::Lead { .. } => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_engine::raft::Term;
+
+    use super::*;
+    use crate::placement::tests::three_nodes;
+    use crate::report::Membership;
+
+    #[test]
+    fn an_order_that_waits_for_a_lost_node_gives_way_to_the_repair() {
+        let (group, slots, lost, mut layout) = (GroupId(0), SlotRange::ALL, NodeId(2), three_nodes(0));
+        layout.nodes.insert(NodeId(3), layout.nodes[&lost].clone());
+        let members = Membership { voters: layout.groups[&group].replicas.clone(), ..Membership::default() };
+        let mut view = View::default();
+        view.groups.insert(
+            group,
+            GroupView { slots, term: Term(1), is_established: true, leader: Some(NodeId(0)), members, table_bytes: 0 },
+        );
+        let orders = [Order::Split(slots), Order::Lead { group, to: lost }, Order::Lead { group, to: NodeId(1) }];
+        for (state, stay) in [
+            (NodeState::Active, [true, true, true]),
+            (NodeState::Silent, [true, false, true]),
+            (NodeState::Leaving, [false, false, true]),
+        ] {
+            layout.nodes.get_mut(&lost).unwrap().state = state;
+            let is_up = |node: &NodeId| layout.state(*node) == NodeState::Active;
+            assert_eq!(orders.map(|order| stays_in_force(&view, &layout, order, true, is_up)), stay, "{state:?}");
+        }
     }
 }

@@ -35,9 +35,10 @@ pub(super) fn remove(node: &Node, name: &str) -> Result<(), String> {
     if id == status.id {
         return Err("that node is the leader: transfer leadership first (`corering cluster lead`)".to_owned());
     }
-    super::groups::commands::check_removal(node, members::find(&status, name)?)?;
     let (_, caught_up) =
         members::await_caught_up(node).map_err(|(Refusal::Wait(reason) | Refusal::Refused(reason))| reason)?;
+    // After that wait, a node that has just died has been silent for a failover timeout.
+    super::groups::commands::check_removal(node, members::find(&status, name)?)?;
     members::change_members(&*node.group, |status| {
         if let Some(target) = status.members.iter().find(|member| member.id == id) {
             check_quorum(&status.members, &caught_up, target)?;

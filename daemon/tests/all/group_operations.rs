@@ -1,5 +1,6 @@
 //! Running a cluster with several groups (docs/groups-operations.md).
 
+use std::io::Write as _;
 use std::path::Path;
 use std::time::Instant;
 
@@ -186,6 +187,35 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     assert!(tool(2, &["check"], &[&cluster.dir(0)]).contains("groups/00000"));
     assert!(corering_engine::destroy::destroy(&cluster.dir(0)).unwrap().kept.is_empty());
     assert_eq!(cluster.dir(0).read_dir().unwrap().count(), 0);
+}
+
+#[test]
+fn a_node_that_has_just_died_is_removed_and_one_that_is_elected_while_it_stops_closes() {
+    let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
+    (1..3).for_each(|node| join(&mut cluster, node, &[]));
+    cluster.await_voters(3);
+    admin(&cluster, &["grow"]);
+    admin(&cluster, &["balance"]);
+    let leader = cluster.leader();
+    let [follower, dead] = [1, 2].map(|offset| (leader + offset) % 3);
+    let mut client = Client::connect(cluster.port(leader));
+    cluster.nodes[dead].take().unwrap().kill();
+    until("the leader misses the node", || cluster.lag(dead).is_none());
+    until("the node is removed", || {
+        let reply = text(&client.cmd(&format!("CLUSTER REMOVE {dead}")));
+        assert!(!reply.contains("drain it first"), "{reply}");
+        cluster.roles().len() == 2
+    });
+
+    // A client that does not read its reply delays the follower's stop.
+    let mut slow = std::net::TcpStream::connect(("127.0.0.1", cluster.port(follower))).unwrap();
+    slow.write_all(format!("*2\r\n$4\r\nECHO\r\n$16000000\r\n{}\r\n", "x".repeat(16_000_000)).as_bytes()).unwrap();
+    slow.peek(&mut [0]).unwrap();
+    let mut stopping = cluster.nodes[follower].take().unwrap();
+    stopping.signal("TERM");
+    until("the follower stops", || stopping.log_text().contains("stopping: "));
+    client.cmd(&format!("CLUSTER LEAD {follower}"));
+    assert!(stopping.wait().success() && !stopping.log_text().contains("not closed in time"), "{}", cluster.logs());
 }
 
 #[test]
