@@ -196,7 +196,7 @@ impl Groups {
 
     /// The number that identifies a data group in its frames and files.
     pub(crate) fn cluster_of(&self, group: GroupId) -> u64 {
-        self.config.cluster.wrapping_add(u64::from(group.0) + 1)
+        group.raft_cluster(self.config.cluster)
     }
 
     pub(crate) fn new_replica_id(&self) -> ReplicaId {

@@ -63,7 +63,7 @@ fn encrypted_shares_become_one_cluster_and_wrong_ones_are_refused() {
     let earlier = back_up(&old, "earlier");
     Client::connect(old.port(0)).ok("MSET a TopSecret b 2");
     let (backup, issued) = (back_up(&old, "backup"), tokens(&old, "lock"));
-    let mut new = new_cluster(&[key, &["--replicas", "1"]].concat());
+    let mut new = new_cluster(key);
 
     // Without its own tables a restore stops halfway. It needs no others.
     let (tables, hidden) = (backup.join("08192/tables"), home.path().join("tables"));
@@ -79,6 +79,7 @@ fn encrypted_shares_become_one_cluster_and_wrong_ones_are_refused() {
     for (node, backup) in [(1, &backup), (2, &backup), (3, &earlier)] {
         restore(backup, "2/2", &new.dir(node), key);
     }
+    assert_eq!([0, 1].map(|node| new.dir(node).join("groups").read_dir().unwrap().count()), [1, 1]);
     assert!(!tool(0, &[&["check"], key].concat(), &[&new.dir(1)]).contains("incomplete"));
     assert_refused(&new, 0, &["--join", &old.invitation("invite")], "serve it without `join`");
     assert_refused(&new, 1, &[], "serve it with `join`");
@@ -97,12 +98,7 @@ fn encrypted_shares_become_one_cluster_and_wrong_ones_are_refused() {
     assert_refused(&new, 3, &joining, "an old copy of a node");
     expect(&mut Client::connect(new.port(1)), "MGET a b => TopSecret 2\nMSET c 3 d 4 => OK\nDBSIZE => 4");
     assert!(tokens(&new, "lock").iter().min() > issued.iter().max());
-    for node in 0..2 {
-        assert_eq!(
-            (new.dir(node).join("groups").read_dir().unwrap().count(), leaks(new.dir(node))),
-            (1, String::new())
-        );
-    }
+    assert_eq!([0, 1].map(|node| leaks(new.dir(node))).concat(), "");
 }
 
 #[test]
@@ -162,7 +158,7 @@ fn a_backup_is_restored_onto_disks_that_are_each_too_small_for_it() {
     grow(&old);
     let mut client = Client::connect(old.port(0));
     (0..1300).for_each(|number| assert!(!set_random(&mut client, number).is_error()));
-    let (backup, mut new) = (back_up(&old, "backup"), new_cluster(&["--replicas", "1"]));
+    let (backup, mut new) = (back_up(&old, "backup"), new_cluster(&[]));
     for (node, disk) in disks.iter().enumerate() {
         std::fs::create_dir(disk.path().join("data")).unwrap();
         std::os::unix::fs::symlink(disk.path().join("data"), new.dir(node)).unwrap();
@@ -172,6 +168,7 @@ fn a_backup_is_restored_onto_disks_that_are_each_too_small_for_it() {
     new.start(0, &[]);
     let invitation = new.invitation("start");
     join_both(&mut new, &invitation, |_| ());
-    admin(&new, &["balance"]);
-    expect(&mut Client::connect(new.port(1)), "DBSIZE => 1300\nSTRLEN key:7 => 100000\nMSET a 1 b 2 c 3 d 4 => OK");
+    // Three such disks cannot hold three replicas of everything.
+    await_status(&new, "has too little free space");
+    expect(&mut Client::connect(new.port(1)), "DBSIZE => 1300\nSTRLEN key:7 => 100000");
 }
