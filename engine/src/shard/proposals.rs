@@ -144,6 +144,10 @@ impl Proposer {
         }
         let shards = shards.iter().map(Arc::downgrade).collect();
         let _ = self.attached.set(AttachedShards { shards, timestamps: Arc::clone(timestamps), clock });
+        // Nothing would ever commit their writes, and their close would wait for that.
+        if self.has_stepped_down() {
+            self.step_down("this replica lost its leadership while it was promoted");
+        }
         self.wanted.set();
     }
 

@@ -27,6 +27,7 @@ mod lost_segment;
 mod order;
 mod planted;
 mod prepared;
+mod promotion;
 mod range_deletes;
 mod receipts;
 #[path = "../support/register.rs"]
