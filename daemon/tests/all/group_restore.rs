@@ -18,8 +18,9 @@ fn back_up(cluster: &Cluster, name: &str) -> PathBuf {
 }
 
 fn new_cluster(flags: &[&'static str]) -> Cluster {
+    let failover: &str = std::env::var("CORERING_TEST_FAILOVER_MS").unwrap_or("1500".to_owned()).leak();
     Cluster::unstarted(
-        [flags, &["--groups-per-node", "0", "--segment-bytes", "1mb", "--failover", "1500"]].concat().leak(),
+        [flags, &["--groups-per-node", "0", "--segment-bytes", "1mb", "--failover", failover]].concat().leak(),
     )
 }
 
