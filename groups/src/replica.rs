@@ -29,7 +29,7 @@ pub struct LocalReplica {
     pub raft: Arc<RaftNode>,
     pub reads: Arc<ReplicaReads>,
     pub monitor: Arc<HealthMonitor>,
-    /// Ends [`Groups::follow_and_lead`], once the replica follows.
+    /// Ends [`Groups::follow_and_lead`], once the replica follows. The root group's leader resigns for that.
     pub stop: Event,
     pub(crate) host: Arc<dyn Host>,
     state: Mutex<ReplicaState>,
@@ -137,6 +137,7 @@ impl LocalReplica {
             term: status.term,
             is_established: status.commit_index > LogIndex::ZERO,
             is_pure: bytes.is_some_and(|(_, impure)| impure == 0),
+            is_split_blocked: state.leader.as_ref().is_some_and(|it| it.is_split_blocked.load(Ordering::Relaxed)),
             table_bytes: bytes.map_or(0, |(all, _)| all),
             commands: state.leader.as_ref().map_or(0, |leader| leader.commands()),
             leads: leads.then(|| Membership { voters: nodes(true), learners: nodes(false), unready }),
@@ -241,7 +242,16 @@ impl Groups {
         self.env.start_serving(leader, &**executor).await;
         set_leader(Some(Arc::clone(leader)));
         let duties = async { Ok(Some(self.run_duties(leader, executor).await)) };
-        let resignation = or(async { leadership.wait().await.map(|()| None) }, duties).await;
+        let stopped = async {
+            // A data group's duties end by themselves, after its running requests.
+            if !local.group.is_root() {
+                return std::future::pending().await;
+            }
+            local.stop.wait().await;
+            local.stop.set();
+            Ok(Some(Resignation::Transfer(None)))
+        };
+        let resignation = or(async { leadership.wait().await.map(|()| None) }, or(stopped, duties)).await;
         if planted(Canary::ServeDuringSplit)
             && let Ok(Some(Resignation::Split(halves))) = resignation
         {

@@ -105,6 +105,7 @@ pub struct Node {
     pub(super) control: ControlSender,
     /// For joining nodes, if the cluster is encrypted.
     pub(super) keyring: Option<Keyring>,
+    pub(super) offers: Mutex<groups::roster::Offers>,
     is_removed: AtomicBool,
     pub(super) has_served_backup: AtomicBool,
     /// Snapshots that this node is sending, with the number and the client address of each
@@ -149,6 +150,8 @@ impl Node {
         let (lock, identity) = NodeIdentity::lock_and_load(&dir)?;
         let saved_catalog = Arc::clone(&identity.catalog);
         let peer_directory = Arc::new(PeerDirectory::new(lock, identity, access)?);
+        // From now on restored replicas are ordinary ones, which a later join must leave alone.
+        peer_directory.update_identity(|identity| identity.share = None)?;
         let (catalog, catalog_workers) = Catalog::new(Arc::clone(&peer_directory), saved_catalog);
         let links = Arc::new(PeerLinks::new(Arc::clone(&peer_directory) as Arc<dyn Dial>, may_overtake));
         let machine = Arc::new(Machine::new(&dir, false)?);
@@ -225,6 +228,7 @@ impl Node {
             link_handler: Default::default(),
             control: own_control,
             keyring,
+            offers: Mutex::default(),
             is_removed: AtomicBool::new(false),
             has_served_backup: AtomicBool::new(false),
             transfers: Mutex::default(),
@@ -349,10 +353,14 @@ impl Node {
     /// Stops the follower replica before the process exits, and waits for it.
     pub fn stop_follower(&self) {
         self.stop_groups();
+        // The replica may have been elected since the node began to stop. Nobody uses that engine.
+        self.notify_engine_closed();
         self.groups.root.stop.set();
         // The sender is dropped when the thread exits. Whatever the replica has not applied by then
         // is in the log.
-        let _ = self.ended.lock().recv_timeout(SHUTDOWN_TIMEOUT);
+        if self.ended.lock().recv_timeout(SHUTDOWN_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout) {
+            tracing::warn!("the replica has not closed in time; the next start recovers it from its log");
+        }
     }
 
     /// The leader that serves clients now. Also `None` while it is unknown whether the leader meets
@@ -416,6 +424,7 @@ impl Cluster for Node {
             ..report
         };
         groups::status::add_groups(&mut report, &self.groups);
+        report.advice = self.missing_shares().unwrap_or(report.advice);
         report
     }
 

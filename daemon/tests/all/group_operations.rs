@@ -1,5 +1,6 @@
 //! Running a cluster with several groups (docs/groups-operations.md).
 
+use std::io::Write as _;
 use std::path::Path;
 use std::time::Instant;
 
@@ -12,7 +13,7 @@ use crate::common::{Client, Server, corering, until};
 use crate::operations::{metrics_port, scrape};
 
 /// A cluster of one node, which gets `own` besides the common `flags`.
-fn first_node(flags: &[&'static str], own: &[&str], prepare: impl FnOnce(&Cluster)) -> Cluster {
+pub fn first_node(flags: &[&'static str], own: &[&str], prepare: impl FnOnce(&Cluster)) -> Cluster {
     let failover: &str = std::env::var("CORERING_TEST_FAILOVER_MS").unwrap_or("1000".to_owned()).leak();
     let common = ["--metrics", "127.0.0.1:0", "--segment-bytes", "1mb", "--failover", failover];
     let mut cluster = Cluster::unstarted([flags, &common].concat().leak());
@@ -22,14 +23,14 @@ fn first_node(flags: &[&'static str], own: &[&str], prepare: impl FnOnce(&Cluste
     cluster
 }
 
-fn join(cluster: &mut Cluster, node: usize, flags: &[&str]) {
+pub fn join(cluster: &mut Cluster, node: usize, flags: &[&str]) {
     let invitation = cluster.invitation("invite");
     cluster.nodes.resize_with(4, || None);
     cluster.start(node, &[&["--join", &invitation], flags].concat());
 }
 
 #[track_caller]
-fn tool(status: i32, words: &[&str], paths: &[&Path]) -> String {
+pub fn tool(status: i32, words: &[&str], paths: &[&Path]) -> String {
     let output = corering(&[words, &Vec::from_iter(paths.iter().map(|path| path.to_str().unwrap()))].concat());
     assert_eq!(output.status.code(), Some(status), "{output:?}");
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
@@ -51,7 +52,7 @@ fn status(cluster: &Cluster) -> String {
 }
 
 #[track_caller]
-fn await_status(cluster: &Cluster, wanted: &str) {
+pub fn await_status(cluster: &Cluster, wanted: &str) {
     let mut last = String::new();
     until(wanted, || {
         let before = std::mem::replace(&mut last, status(cluster));
@@ -64,7 +65,7 @@ fn await_status(cluster: &Cluster, wanted: &str) {
 }
 
 /// Writes 100 KB that do not compress.
-fn set_random(client: &mut Client, number: u64) -> Value {
+pub fn set_random(client: &mut Client, number: u64) -> Value {
     let mut value = vec![0; 100_000];
     fastrand::Rng::with_seed(number).fill(&mut value);
     client.call(&[b"SET".to_vec(), format!("key:{number}").into_bytes(), value])
@@ -123,6 +124,23 @@ fn statistics_saves_and_settings_cover_all_groups() {
     assert!(admin(&cluster, &["lead", "0"]).contains("already the leader of the root group"));
 }
 
+/// Gives a complete backup the markers that a killed or failed coordinator leaves.
+fn check_interrupted_backups(backup: &Path, target: &Path) {
+    let mut names = backup.read_dir().unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let name = names.find(|name| name.starts_with("complete-")).unwrap();
+    let (complete, later) = (backup.join(&name), backup.join(name.replace("complete-", "started-9")));
+    std::fs::write(&later, "").unwrap();
+    assert!(tool(0, &["check"], &[backup]).contains("the latest backup was interrupted"));
+    for (removed, cause) in [(&complete, "the backup was interrupted"), (&later, "the backup has failed")] {
+        std::fs::remove_file(removed).unwrap();
+        for said in [tool(1, &["check"], &[backup]), tool(1, &["restore"], &[backup, target])] {
+            assert!(said.contains(cause) && said.contains("Repeat the backup") && !said.contains("damaged"), "{said}");
+        }
+    }
+    std::fs::write(complete, "").unwrap();
+    assert!(!tool(0, &["check"], &[backup]).contains("interrupted"));
+}
+
 #[test]
 fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     let home = tempfile::tempdir().unwrap();
@@ -147,7 +165,7 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
         let report: serde_json::Value = tool(0, &["backup", "--json"], &[&cluster.dir(0), &backup]).parse().unwrap();
         report["bytes_there"].as_u64() > Some(2_000_000)
     });
-    tool(0, &["check"], &[&backup]);
+    check_interrupted_backups(&backup, &restored);
     tool(0, &["restore"], &[&backup, &restored]);
     expect(&mut Server::start_in(&restored, &[]).client(), "DBSIZE => 22\nMGET a b => 2 2");
 
@@ -169,6 +187,35 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     assert!(tool(2, &["check"], &[&cluster.dir(0)]).contains("groups/00000"));
     assert!(corering_engine::destroy::destroy(&cluster.dir(0)).unwrap().kept.is_empty());
     assert_eq!(cluster.dir(0).read_dir().unwrap().count(), 0);
+}
+
+#[test]
+fn a_node_that_has_just_died_is_removed_and_one_that_is_elected_while_it_stops_closes() {
+    let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
+    (1..3).for_each(|node| join(&mut cluster, node, &[]));
+    cluster.await_voters(3);
+    admin(&cluster, &["grow"]);
+    admin(&cluster, &["balance"]);
+    let leader = cluster.leader();
+    let [follower, dead] = [1, 2].map(|offset| (leader + offset) % 3);
+    let mut client = Client::connect(cluster.port(leader));
+    cluster.nodes[dead].take().unwrap().kill();
+    until("the leader misses the node", || cluster.lag(dead).is_none());
+    until("the node is removed", || {
+        let reply = text(&client.cmd(&format!("CLUSTER REMOVE {dead}")));
+        assert!(!reply.contains("drain it first"), "{reply}");
+        cluster.roles().len() == 2
+    });
+
+    // A client that does not read its reply delays the follower's stop.
+    let mut slow = std::net::TcpStream::connect(("127.0.0.1", cluster.port(follower))).unwrap();
+    slow.write_all(format!("*2\r\n$4\r\nECHO\r\n$16000000\r\n{}\r\n", "x".repeat(16_000_000)).as_bytes()).unwrap();
+    slow.peek(&mut [0]).unwrap();
+    let mut stopping = cluster.nodes[follower].take().unwrap();
+    stopping.signal("TERM");
+    until("the follower stops", || stopping.log_text().contains("stopping: "));
+    client.cmd(&format!("CLUSTER LEAD {follower}"));
+    assert!(stopping.wait().success() && !stopping.log_text().contains("not closed in time"), "{}", cluster.logs());
 }
 
 #[test]

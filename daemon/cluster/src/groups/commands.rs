@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use corering_engine::backup::ClusterBackupOptions;
-use corering_engine::raft::{Member, RaftGroup as _};
+use corering_engine::raft::{FeatureLevel, Member, RaftGroup as _};
 use corering_engine::runtime::peers::NodeId;
 use corering_groups::placement::NodeState;
 use corering_groups::report::{Membership, Order};
@@ -27,7 +27,7 @@ pub const HOLDS_REPLICAS: &str = "still holds replicas: drain it first";
 pub(crate) fn run(node: &Node, command: &Value) -> Option<Result<String, Refusal>> {
     let groups = &node.groups;
     Some(match command["do"].as_str()? {
-        "grow" => check_backups(node, command).and_then(|()| grow(groups)),
+        "grow" => check_backups(node, command).and_then(|()| grow(node)),
         "backup" if !groups.is_grown() => {
             Err(Refusal::Refused("the cluster has one group: use `corering backup` on any node".to_owned()))
         }
@@ -68,8 +68,16 @@ fn check_backups(node: &Node, command: &Value) -> Result<(), Refusal> {
     })
 }
 
-fn grow(groups: &Groups) -> Result<String, Refusal> {
+fn grow(node: &Node) -> Result<String, Refusal> {
+    let groups = &node.groups;
     if !groups.is_grown() {
+        // Both follow shortly after the start or the upgrade of a cluster.
+        if node.group.feature_level() < FeatureLevel::GROUPS {
+            return Err(Refusal::Wait("all nodes must respond, and run a release that supports groups".to_owned()));
+        }
+        if !node.may_forward() {
+            return Err(Refusal::Wait("the nodes do not share their users and settings yet".to_owned()));
+        }
         groups.grow().map_err(|reason| Refusal::Refused(reason.to_owned()))?;
         return Err(Refusal::Wait("the cluster grows only while all voters respond and are up to date".to_owned()));
     }
@@ -79,13 +87,16 @@ fn grow(groups: &Groups) -> Result<String, Refusal> {
 
 /// `slots` are those that the operator saw, so that a repeated command splits nothing more.
 fn split(groups: &Groups, slots: &str) -> Result<String, Refusal> {
-    await_leaders(groups)?;
+    let view = await_leaders(groups)?;
     let Some(whole) = groups.slot_map().ranges().iter().copied().find(|range| range.to_string() == slots) else {
         return Ok(format!("The slots {slots} are split."));
     };
     groups.request_split(whole).map_err(Refusal::Refused)?;
     await_reports(groups)?;
-    Err(Refusal::Wait(format!("{IN_PROGRESS}splitting group {}", GroupId::of(whole))))
+    // Groups split one at a time, so the obstacle may be in another.
+    let obstacles = view.groups.keys().filter_map(|group| status::split_obstacle(&view, *group));
+    let progress = format!("{IN_PROGRESS}splitting group {}", GroupId::of(whole));
+    Err(Refusal::Wait(obstacles.fold(progress, |all, one| all + "; " + &one)))
 }
 
 fn await_reports(groups: &Groups) -> Result<(), Refusal> {
@@ -97,12 +108,17 @@ fn await_reports(groups: &Groups) -> Result<(), Refusal> {
 
 fn balance(node: &Node, is_dry: bool) -> Result<String, Refusal> {
     let groups = &node.groups;
+    if let Some(missing) = node.missing_shares() {
+        return if is_dry { Ok(missing) } else { Err(Refusal::Wait(format!("{IN_PROGRESS}{missing}"))) };
+    }
     let (view, running) = (await_leaders(groups)?, groups.orders());
     let planned =
         [groups.plan(&view, &running), Vec::from_iter(root_voters::next_step(node).map(Order::Move))].concat();
     let Some(next) = running.iter().chain(&planned).next() else { return check_balanced(groups, &view) };
-    let describe =
-        |order: &Order| status::progress(&view, order.group()).fold(order.to_string(), |all, one| all + "; " + &one);
+    let describe = |order: &Order| {
+        let details = status::progress(&view, order.group()).chain(status::split_obstacle(&view, order.group()));
+        details.fold(order.to_string(), |all, one| all + "; " + &one)
+    };
     let lines = running
         .iter()
         .map(|order| format!("running: {}", describe(order)))
