@@ -44,6 +44,7 @@ pub struct Leader {
     pub client: Client,
     /// Set together with `participant`.
     pub key_waits: OnceLock<Box<dyn crate::KeyWaits>>,
+    pub(crate) key_claims: crate::key_claims::KeyClaims,
     pub(crate) raft: Arc<RaftNode>,
     pub(crate) maintenance: Maintenance,
     pub(crate) calls: Mailbox<IncomingCall>,
@@ -74,6 +75,7 @@ impl Leader {
             term,
             client: engine.client(),
             key_waits: OnceLock::new(),
+            key_claims: Default::default(),
             engine,
             raft: Arc::clone(&local.raft),
             maintenance: Maintenance::default(),

@@ -18,7 +18,7 @@ use corering_engine::{Pending, Result};
 use crate::coordinator::check_payload;
 use crate::frames::{Call, TxnStep};
 use crate::tasks::{join_all, run_each};
-use crate::{CallError, CallResult, Groups, Leader, TxnId};
+use crate::{CallError, CallResult, Claim, Footprint, Groups, Leader, TxnId};
 
 /// Gives the commands of transactions their meaning, for one leader.
 pub trait Participant: Send + Sync {
@@ -35,6 +35,10 @@ pub trait Draft {
     fn run<'a>(&'a mut self, command: &'a [u8], executor: &'a dyn Executor) -> LocalFuture<'a, CallResult>;
     /// Whether all reads still hold.
     fn validate(&self) -> Pending<bool>;
+    /// What the prepare must keep pipelines away from. It is called once.
+    fn take_footprint(&mut self) -> Footprint {
+        Footprint::default()
+    }
     /// Calls [`Client::prepare`](corering_engine::Client::prepare), which must fail unless they do.
     fn prepare(&mut self, prepare: Prepare) -> LocalFuture<'_, CallResult<()>>;
     /// What the prepare has computed for the coordinator.
@@ -46,8 +50,23 @@ pub trait Draft {
     fn commit(self: Box<Self>, name: Vec<u8>) -> LocalFuture<'static, Result<()>>;
 }
 
-/// A draft and its token. A prepared one has none.
-type OpenDraft = (Option<u64>, Box<dyn Draft>);
+enum State {
+    Open {
+        token: u64,
+    },
+    /// The claim lasts until the resolve.
+    Prepared {
+        _claim: Claim,
+    },
+}
+
+impl State {
+    fn is_prepared(&self) -> bool {
+        matches!(self, State::Prepared { .. })
+    }
+}
+
+type OpenDraft = (State, Box<dyn Draft>);
 
 #[derive(Default)]
 pub(crate) struct Drafts(RefCell<BTreeMap<TxnId, OpenDraft>>);
@@ -55,12 +74,12 @@ pub(crate) struct Drafts(RefCell<BTreeMap<TxnId, OpenDraft>>);
 impl Drafts {
     fn take(&self, id: TxnId, token: u64) -> CallResult<Box<dyn Draft>> {
         let mut all = self.0.borrow_mut();
-        let is_current = all.get(&id).is_some_and(|(current, _)| *current == Some(token));
+        let is_current = matches!(all.get(&id), Some((State::Open { token: current }, _)) if *current == token);
         is_current.then(|| all.remove(&id)).flatten().map(|(_, draft)| draft).ok_or(CallError::Conflict)
     }
 
-    fn put(&self, id: TxnId, token: Option<u64>, draft: Box<dyn Draft>) {
-        self.0.borrow_mut().entry(id).or_insert((token, draft));
+    fn put(&self, id: TxnId, state: State, draft: Box<dyn Draft>) {
+        self.0.borrow_mut().entry(id).or_insert((state, draft));
     }
 }
 
@@ -77,8 +96,9 @@ impl Leader {
         self.client.intents().list().filter_map(|prepared| TxnId::from_wire(&prepared.coordinator)).collect()
     }
 
-    async fn prepare(&self, drafts: &Drafts, id: TxnId, token: u64) -> CallResult<()> {
+    async fn prepare(&self, drafts: &Drafts, id: TxnId, token: u64, executor: &dyn Executor) -> CallResult<()> {
         let mut draft = drafts.take(id, token)?;
+        let claim = self.claim_for_prepare(draft.take_footprint(), executor).await?;
         if self.gate.refuses_prepares.load(SeqCst) || !self.is_open_to(id.number) {
             return Err(CallError::Conflict);
         }
@@ -87,12 +107,13 @@ impl Leader {
             draft.prepare(Prepare { name: prepared_name(id), coordinator: id.to_wire(), guards: Vec::new() }).await;
         self.gate.prepares_in_flight.fetch_sub(1, SeqCst);
         self.release(id.number);
-        prepared.map(|()| drafts.put(id, None, draft))
+        claim.release_ranges();
+        prepared.map(|()| drafts.put(id, State::Prepared { _claim: claim }, draft))
     }
 
     async fn resolve(&self, drafts: &Drafts, id: TxnId, commits: bool) -> CallResult<()> {
         self.release(id.number);
-        let draft = drafts.0.borrow_mut().remove(&id).filter(|(token, _)| token.is_none());
+        let (_claim, draft) = drafts.0.borrow_mut().remove(&id).filter(|(state, _)| state.is_prepared()).unzip();
         if !commits {
             if self.prepared_ids().contains(&id) {
                 self.client.resolve(prepared_name(id), Decision::Rollback, |_| Ok(())).await?;
@@ -100,7 +121,7 @@ impl Leader {
             return Ok(());
         }
         self.client.let_in().await?;
-        match draft.map_or_else(|| self.new_draft(), |(_, draft)| Ok(draft))?.commit(prepared_name(id)).await {
+        match draft.map_or_else(|| self.new_draft(), Ok)?.commit(prepared_name(id)).await {
             // It was resolved long ago, or the group was only reserved.
             Err(error) if matches!(error.refusal(), Some((Refusal::NotFound, _))) => Ok(()),
             resolved => Ok(resolved?),
@@ -120,6 +141,7 @@ impl Groups {
         match step {
             TxnStep::Reserve => leader.hold(id.number, self.failover_ns() / 2, executor).await?,
             TxnStep::Run { token, command } => {
+                leader.key_claims.expect_prepares();
                 leader.await_open(id.number, executor).await;
                 let participant = leader.participant.get().ok_or(CallError::Unavailable)?;
                 let mut draft =
@@ -127,22 +149,26 @@ impl Groups {
                 let reply = draft.run(&command, executor).await.and_then(check_payload);
                 // After an error the coordinator may still validate, to learn whether it stands.
                 let next = if reply.is_ok() { self.root.host.random_u64().max(1) } else { token };
-                drafts.put(id, Some(next), draft);
+                drafts.put(id, State::Open { token: next }, draft);
                 return Ok((next, reply?).to_wire());
             }
             TxnStep::Validate { token } => {
                 leader.client.let_in().await?;
                 let draft = drafts.take(id, token)?;
                 let holds = draft.validate();
-                drafts.put(id, Some(token), draft);
+                drafts.put(id, State::Open { token }, draft);
                 holds.await?.then_some(()).ok_or(CallError::Conflict)?;
             }
             TxnStep::Report => {
-                let report =
-                    drafts.0.borrow().get(&id).filter(|(token, _)| token.is_none()).map(|(_, draft)| draft.report());
+                let report = drafts
+                    .0
+                    .borrow()
+                    .get(&id)
+                    .filter(|(state, _)| state.is_prepared())
+                    .map(|(_, draft)| draft.report());
                 return check_payload(report.ok_or(CallError::Conflict)?.to_wire());
             }
-            TxnStep::Prepare { token } => leader.prepare(drafts, id, token).await?,
+            TxnStep::Prepare { token } => leader.prepare(drafts, id, token, executor).await?,
             TxnStep::Resolve { commits } => leader.resolve(drafts, id, commits).await?,
         }
         Ok(Vec::new())

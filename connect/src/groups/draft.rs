@@ -75,6 +75,7 @@ impl Participant for Drafts {
             unsent: Vec::new(),
             results: UpdateResults::default(),
             publishes_events: false,
+            footprint: Default::default(),
         })
     }
 }
@@ -87,6 +88,7 @@ struct PartDraft {
     unsent: Vec<Vec<u8>>,
     results: UpdateResults,
     publishes_events: bool,
+    footprint: corering_groups::Footprint,
 }
 
 impl PartDraft {
@@ -131,7 +133,11 @@ impl PartDraft {
                     }
                 };
                 self.publishes_events = context.publishes_events;
-                part.run(&group, &context, Wire::from_wire(step).ok_or_else(Error::malformed)?, executor).await
+                let step = Wire::from_wire(step).ok_or_else(Error::malformed)?;
+                if !context.options.read_only {
+                    super::footprint::add_step(&mut self.footprint, &step, &*group.commands);
+                }
+                part.run(&group, &context, step, executor).await
             }
         };
         let has_ended = self.part.as_ref().is_some_and(|part| !part.tx.is_open());
@@ -151,6 +157,10 @@ impl Draft for PartDraft {
 
     fn validate(&self) -> Pending<bool> {
         self.part.as_ref().map_or(Pending::ready(Ok(true)), |part| part.tx.validate_reads().then(|()| Ok(true)))
+    }
+
+    fn take_footprint(&mut self) -> corering_groups::Footprint {
+        std::mem::take(&mut self.footprint)
     }
 
     fn prepare(&mut self, prepare: Prepare) -> LocalFuture<'_, CallResult<()>> {

@@ -9,6 +9,7 @@ mod commit;
 mod cursor;
 mod draft;
 mod each_group;
+mod footprint;
 mod messages;
 mod part;
 mod reads;

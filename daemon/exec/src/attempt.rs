@@ -48,8 +48,6 @@ pub struct ScriptAttempt {
     pub is_all_or_nothing: bool,
     is_aborted: bool,
     decision: Option<two_phase::WriteDecision>,
-    /// Held from the prepare to the resolve.
-    claim: Option<crate::key_claims::Claim>,
 }
 
 /// The result of one command of a script.

@@ -28,7 +28,6 @@ pub mod exit;
 pub mod field_expiry;
 pub mod fields;
 pub mod flush;
-pub mod key_claims;
 pub mod key_counts;
 pub mod key_view;
 pub mod landmarks;

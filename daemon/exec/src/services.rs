@@ -54,7 +54,6 @@ pub struct KeyspaceServices {
     host: Arc<dyn Host>,
     settings: Arc<LiveSettings>,
     pub blocked_clients: Arc<BlockedClients>,
-    pub key_claims: Arc<crate::key_claims::KeyClaims>,
     pub sequencer: NotificationSequencer,
     pub expiries: Arc<ExpiryTracker>,
     pub cursors: Cursors,
@@ -93,7 +92,6 @@ impl KeyspaceServices {
             host,
             settings,
             blocked_clients: Arc::default(),
-            key_claims: Arc::default(),
             sequencer: NotificationSequencer::default(),
             // The larger share: a key that does not fit may expire without an event, whereas a hash
             // is only cleaned up later.

@@ -201,29 +201,45 @@ fn watches_at_every_node_go_on_through_growth_and_the_loss_of_a_node() {
 fn tracking_blocking_locks_pauses_and_long_values_span_groups() {
     let cluster = one_node();
     grow(&cluster);
-    for check in
-        [check_pipelines, check_watch_ends, check_tracking, check_blocking, check_deadlock, check_pause, check_values]
-    {
+    for check in [check_watch_ends, check_tracking, check_blocking, check_deadlock, check_pause, check_values] {
         connect(cluster.port(0), &["FLUSHALL"]);
         check(cluster.port(0));
     }
 }
 
-/// Commits over groups keep preparing a key of the pipeline.
-fn check_pipelines(port: u16) {
+#[test]
+fn a_pipeline_gets_no_error_while_commits_over_groups_prepare_its_keys() {
+    let cluster = one_node();
+    grow(&cluster);
+    for (rival, write) in [
+        ("MSET a 1 b 1", "INCR b"),
+        ("TX.SET # b 1", "INCR b"),
+        ("TX.GET # b|TX.SET # a 1", "INCR b"),
+        ("TX.CALL # MQ.SEND b x", "MQ.SEND b y"),
+    ] {
+        check_pipelines(cluster.port(0), rival, write);
+    }
+}
+
+/// `rival` has the commands of a transaction whose id is `#`.
+fn check_pipelines(port: u16, rival: &str, write: &str) {
     let (mut client, is_over) = (connect(port, &["MSET a 1 {b}count 0"]), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let _stop = SetOnDrop(&is_over);
         scope.spawn(|| {
-            let mut other = connect(port, &[]);
-            while !is_over.load(Ordering::Relaxed) {
-                other.cmd("MSET a 1 b 1");
+            let (mut other, mut has_committed) = (connect(port, &[]), false);
+            while !is_over.load(Ordering::Relaxed) || !has_committed {
+                let commands = format!("{rival}|TX.COMMIT #").replace('#', &other.text("TX.BEGIN"));
+                match commands.split('|').map(|command| other.cmd(command)).find(Value::is_error) {
+                    Some(error) => assert!(text(&error).starts_with("CONFLICT"), "{}", text(&error)),
+                    None => has_committed = true,
+                }
             }
         });
         for count in 1..=150 {
-            client.send_raw(b"INCR b\r\nINCR {b}count\r\n").unwrap();
+            client.send_raw(format!("{write}\r\nINCR {{b}}count\r\n").as_bytes()).unwrap();
             let replies = [next(&mut client), next(&mut client)];
-            assert!(replies[0].parse::<u32>().is_ok() && replies[1] == count.to_string(), "{replies:?}");
+            assert!(replies[0].parse::<u64>().is_ok() && replies[1] == count.to_string(), "{rival}: {replies:?}");
             std::thread::sleep(Duration::from_micros(count * 20));
         }
     });

@@ -18,6 +18,13 @@ fn is_unchanged(watched: &[WatchedKey], tx: &Tx<'_>) -> Result<bool> {
     watched.iter().try_fold(true, |all, key| Ok(all && !key.has_changed(tx)?))
 }
 
+impl ScriptAttempt {
+    /// The keys that it has read or written.
+    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.watched.iter().map(WatchedKey::key)
+    }
+}
+
 impl CommandContext {
     /// Makes the attempt's commit durable, and adds a write of `key` to it.
     pub fn add_decision(&self, attempt: &mut ScriptAttempt, key: &[u8], write: WriteDecision) {
@@ -44,11 +51,6 @@ impl CommandContext {
     pub fn prepare_attempt(&self, attempt: &mut ScriptAttempt, prepare: Prepare) -> Pending<()> {
         let ScriptAttempt { guards, watched, mut draft, notifications, .. } = std::mem::take(attempt);
         attempt.notifications = notifications;
-        attempt.claim =
-            self.services.key_claims.for_prepare(watched.iter().map(WatchedKey::key), self.services.monotonic_ms());
-        if attempt.claim.is_none() {
-            return Pending::ready(Err(INTENT_CONFLICT));
-        }
         self.client().prepare(Prepare { guards, ..prepare }, move |tx, reads| {
             is_unchanged(&watched, tx)?.then_some(()).ok_or(INTENT_CONFLICT)?;
             reads.keys.extend(watched.iter().map(|watched| (watched.keyspace, watched.key.clone())));

@@ -15,7 +15,7 @@ use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::services::KeyspaceServices;
 use corering_exec::watched::WatchedKey;
-use corering_groups::{CallError, CallResult, Draft, Leader, Participant};
+use corering_groups::{CallError, CallResult, Draft, Footprint, Leader, Participant};
 use corering_resp::{Protocol, Request};
 
 use super::{CONFLICT, is_conflict};
@@ -138,7 +138,6 @@ impl Commands {
 
 impl Participant for Commands {
     fn new_draft(&self) -> Box<dyn Draft> {
-        self.ctx.services.key_claims.expect_prepares();
         let ctx = CommandContext { settings: Arc::clone(&self.ctx.services.settings()), ..self.ctx.clone() };
         Box::new(CommandDraft {
             leader: self.leader.clone(),
@@ -204,6 +203,12 @@ impl Draft for CommandDraft {
 
     fn validate(&self) -> Pending<bool> {
         self.ctx.validate_attempt(&self.attempt)
+    }
+
+    fn take_footprint(&mut self) -> Footprint {
+        let mut footprint = Footprint::default();
+        self.attempt.keys().for_each(|key| footprint.add_key(key));
+        footprint
     }
 
     fn prepare(&mut self, prepare: Prepare) -> LocalFuture<'_, CallResult<()>> {

@@ -11,9 +11,9 @@ use corering_acl::KeyTarget;
 use corering_engine::receipts::{Outcome, RequestId, StoredResult};
 use corering_engine::{Expiry, Keys, ShardId, TOGETHER};
 use corering_exec::errors::{CommandError, CommandResult};
-use corering_exec::key_claims::Claim;
 use corering_exec::receipts::{ReceiptOrder, storable};
 use corering_exec::work::WorkKind;
+use corering_groups::{Claim, Leader};
 use corering_resp::Request;
 use corering_types::stream::streams::pin_last_ids;
 
@@ -98,24 +98,20 @@ async fn wait_for_subscribers(session: &Session, batch: &Batch) {
 }
 
 /// Claims the keys of the commands from `first` on, up to one that needs another group.
-async fn claim_keys(session: &Session, batch: &Batch, first: u16) -> Claim {
+async fn claim_keys(session: &Session, leader: &Leader, batch: &Batch, first: u16) -> Claim {
     let mut keys = Vec::new();
     for request in (first..batch.writes_end).map(|at| batch.commands.get(at.into())) {
         let (before, Some(entry)) = (keys.len(), table::find_for_request(request)) else { continue };
         let (entry, request) = guard::inner_command(entry, request).unwrap_or((entry, request));
         keys.extend(required_keys(entry, request).map(|required| match required.target {
-            KeyTarget::Key(name) | KeyTarget::Prefix(name) => name,
+            KeyTarget::Key(name) | KeyTarget::Prefix(name) => name.to_vec(),
         }));
         if keys.len() > before + 1 && !keys[before..].iter().all(|key| session.client().owns(key)) {
             keys.truncate(before);
             break;
         }
     }
-    let claim = session.ctx().services.key_claims.for_pipeline(keys.into_iter(), session.monotonic_ms());
-    while claim.must_wait(session.monotonic_ms()) && !session.is_attempt_over() {
-        session.sleep(Duration::from_micros(200)).await;
-    }
-    claim
+    leader.claim_for_pipeline(session.keyspace(), keys, &*session.thread().executor).await
 }
 
 async fn run_commands(session: &mut Session, batch: &Batch, claim: &mut Option<Claim>) {
@@ -161,9 +157,9 @@ async fn run_commands(session: &mut Session, batch: &Batch, claim: &mut Option<C
             } else if !is_spanning
                 && claim.is_none()
                 && position + 1 < batch.writes_end
-                && session.ctx().services.key_claims.are_needed()
+                && let Some(leader) = session.shared().group.as_ref().filter(|leader| leader.needs_claims())
             {
-                *claim = Some(Box::pin(claim_keys(session, batch, position)).await);
+                *claim = Some(Box::pin(claim_keys(session, leader, batch, position)).await);
             }
         }
         let outcome = match earlier {
