@@ -18,6 +18,7 @@ use corering_engine::runtime::{Executor, TaskClass};
 use corering_engine::{Client, Error, Keyspace, Pending, Tx, WriteOptions};
 use parking_lot::Mutex;
 
+use super::METADATA;
 use super::all_keys::scan_all_keys;
 use super::cell::KeyCell;
 use super::deadlines::{Deadlines, Key};
@@ -25,8 +26,6 @@ use super::key_view::{HASH, KeyView};
 use super::operation::{Notification, Outbox};
 use super::services::KeyspaceServices;
 
-/// The keyspace of the server's own metadata. Clients cannot access it.
-const METADATA: Keyspace = Keyspace(0xfe00);
 const MARKER_KEY: &[u8] = b"fields expire";
 /// Number of operations that wait for the disk concurrently.
 const OPS_IN_FLIGHT: usize = 64;

@@ -14,6 +14,7 @@ use corering_engine::prepared::IntentSet;
 use corering_engine::{Client, CommitTs, Error, Expiry, Keyspace, ScanRange, Snapshot, WriteBatch, WriteOptions};
 use futures_lite::future;
 
+use super::METADATA;
 use super::cell::Response;
 use super::context::CommandContext;
 use super::operation::{Notification, Operation};
@@ -25,8 +26,6 @@ const BATCH_LEN: usize = 1024;
 const BATCH_BYTES: usize = 1 << 20;
 /// Number of entries to scan between yields.
 const ENTRIES_PER_YIELD: usize = 256;
-/// The keyspace of the server's own metadata. Clients cannot access it.
-const METADATA: Keyspace = Keyspace(0xfe00);
 const INTENT_PREFIX: &[u8] = b"flush";
 
 /// Deletes all keys of one database, or of all. Calls `yield_now` periodically to let other tasks

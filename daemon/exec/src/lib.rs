@@ -44,3 +44,10 @@ pub mod wait;
 pub mod watched;
 pub mod work;
 pub mod write_budget;
+
+use corering_engine::Keyspace;
+
+/// The keyspace of the server's own metadata. Clients cannot access it.
+pub const METADATA: Keyspace = Keyspace::OF_DAEMON[0];
+/// Holds values in the course of one command. It is empty afterwards.
+pub const SCRATCH: Keyspace = Keyspace::OF_DAEMON[1];

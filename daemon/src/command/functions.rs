@@ -9,7 +9,8 @@ use std::sync::Arc;
 use corering_acl::glob;
 use corering_cluster::catalog::{Edits, LIBRARY, key};
 use corering_engine::runtime::LocalFuture;
-use corering_engine::{Client, Error, Expiry, Keyspace, ScanRange, WriteBatch};
+use corering_engine::{Client, Error, Expiry, ScanRange, WriteBatch};
+use corering_exec::METADATA;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_lua::functions::{Function, Functions, Library, LibraryMap, LoadPolicy, UpdateGuard, parse_library_name};
 use corering_lua::{
@@ -94,9 +95,6 @@ fn command_error(reason: impl Into<String>) -> CommandError {
 }
 
 // -- Storage
-
-/// The keyspace for server metadata. Clients cannot access it.
-const METADATA: Keyspace = Keyspace(0xfe00);
 
 /// Loads the libraries that an earlier run of the server stored.
 pub fn load_stored_libraries(client: &Client, functions: &Functions) -> Result<(), Error> {

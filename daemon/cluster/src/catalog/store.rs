@@ -2,13 +2,12 @@
 //!
 //! Guards: a version is one commit at `sync`, whatever the setting `durability` says.
 
-use corering_engine::{Client, Durability, Error, Keyspace, ScanRange, WriteBatch, WriteOptions};
+use corering_engine::{Client, Durability, Error, ScanRange, WriteBatch, WriteOptions};
+use corering_exec::METADATA;
 use futures_lite::future::block_on;
 
 use super::snapshot::{Entries, LIBRARY, Snapshot, diff};
 
-/// The keyspace for server metadata. Clients cannot access it.
-const METADATA: Keyspace = Keyspace(0xfe00);
 /// The value is: cluster id: 8 | version: 8 | rights version: 8, each little-endian.
 const HEADER: &[u8] = b"catalog/header";
 

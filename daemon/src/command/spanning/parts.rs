@@ -7,8 +7,8 @@ mod streams;
 
 use std::collections::BTreeMap;
 
-use corering_engine::Keyspace;
 use corering_engine::slots::{SlotRange, slot_of};
+use corering_exec::SCRATCH;
 use corering_exec::attempt::{AttemptResult, ScriptAttempt, value_of};
 use corering_exec::cell::Response;
 use corering_exec::context::CommandContext;
@@ -23,9 +23,6 @@ use super::{Spanning, UNAVAILABLE, command_error};
 use crate::command::reach::{CROSS_SLOT, Reach};
 use crate::command::spec::{Access, Flags};
 use crate::command::table::{self, CommandEntry};
-
-/// Holds the copies, in a draft that is never committed.
-const SCRATCH: Keyspace = Keyspace::OF_DAEMON[1];
 
 /// An `Err` ends the attempt, unlike an error reply.
 type Outcome<T = Response> = Result<T, CommandError>;

@@ -10,12 +10,13 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use corering_engine::{Engine, Error};
+use corering_exec::METADATA;
 use corering_exec::exit::Failure;
 use corering_rdb::ReadError;
 use corering_rdb::aof::Commands;
 
 use super::link::{HEARTBEAT_INTERVAL, Link, POLL_INTERVAL, link_error};
-use super::loader::{self, CLOCK_MARGIN_MS, LoadError, Loader, METADATA, SYNCED};
+use super::loader::{self, CLOCK_MARGIN_MS, LoadError, Loader, SYNCED};
 use crate::connection::registry::ClientFlags;
 use crate::connection::replica::{LinkState, LinkStatus};
 use crate::connection::shared::Shared;

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 
 use corering_engine::format::page::PAGE_KEY_TAIL;
 use corering_engine::{Client, Durability, Error, Expiry, KEY_LEN_MAX, Keyspace, ScanRange, WriteOptions};
+use corering_exec::METADATA;
 use corering_exec::config::DATABASES;
 use corering_exec::exit::{self, Failure};
 use corering_rdb::aof::Commands;
@@ -23,8 +24,6 @@ use futures_lite::future::block_on;
 use super::replay::{FailedCommand, Replayer};
 use crate::connection::shared::Shared;
 
-/// The keyspace of the server's own metadata. Clients cannot access it.
-pub(super) const METADATA: Keyspace = Keyspace(0xfe00);
 const INCOMPLETE_KEY: &[u8] = corering_engine::check::IMPORT_MARKER;
 pub(super) const SYNCED: WriteOptions =
     WriteOptions { durability: Some(Durability::Sync), expiry: Expiry::NEVER, session: None };

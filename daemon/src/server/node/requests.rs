@@ -3,6 +3,7 @@
 //! Guards: a command runs at this node only after all earlier ones were answered. A read of the
 //! leader's own data runs only once the node is known to have led after the request arrived.
 
+use std::cell::LazyCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -377,8 +378,9 @@ impl NodeConnection {
             return false;
         }
         let groups = &forwarder.thread.node.groups;
+        let reach = LazyCell::new(|| Reach::of_request(request));
         if groups.is_grown() {
-            let Reach::Keys(span) = Reach::of_request(request) else { return false };
+            let Reach::Keys(span) = *reach else { return false };
             let Some(local) =
                 groups.slot_map().range_of(span.lowest).and_then(|slots| groups.replica(GroupId::of(slots)))
             else {
@@ -387,9 +389,7 @@ impl NodeConnection {
             replica.select(&local.reads);
         }
         // The slots are those of the state that is read (law 13).
-        if replica.admit(level).await.is_none()
-            || replica.slots().is_some_and(|slots| !Reach::of_request(request).fits(slots))
-        {
+        if replica.admit(level).await.is_none() || replica.slots().is_some_and(|slots| !reach.fits(slots)) {
             return false;
         }
         replica.swap_client(&mut session.executor.ctx.client);

@@ -4,6 +4,7 @@
 //! in the destination are served.
 
 use corering_engine::{Error, Keyspace, ScanRange, Tx};
+use corering_exec::SCRATCH;
 use corering_exec::cell::Response;
 use corering_exec::config::DATABASES;
 use corering_exec::context::CommandContext;
@@ -36,9 +37,6 @@ pub const COMMANDS: &[Command] = &[
         .summary("Exchanges the keys of two databases.")
         .differs("Copies all keys of both databases, and fails if they hold more than 128 MiB."),
 ];
-
-/// Temporary keyspace that holds a value during a swap. It is empty afterwards.
-const SWAP_SCRATCH: Keyspace = Keyspace(0xfe01);
 
 fn parse_index(text: &[u8]) -> Option<i32> {
     integer(text).ok().and_then(|number| i32::try_from(number).ok())
@@ -106,10 +104,10 @@ fn list_keys(tx: &Tx<'_>, keyspace: Keyspace) -> Result<Vec<Vec<u8>>, Error> {
 fn swap(tx: &mut Tx<'_>, first: Keyspace, second: Keyspace) -> Result<(), Error> {
     let (first_keys, second_keys) = (list_keys(tx, first)?, list_keys(tx, second)?);
     for key in &first_keys {
-        if tx.copy((second, key), (SWAP_SCRATCH, key))? {
+        if tx.copy((second, key), (SCRATCH, key))? {
             tx.copy((first, key), (second, key))?;
-            tx.copy((SWAP_SCRATCH, key), (first, key))?;
-            tx.delete(SWAP_SCRATCH, key)?;
+            tx.copy((SCRATCH, key), (first, key))?;
+            tx.delete(SCRATCH, key)?;
         } else {
             tx.copy((first, key), (second, key))?;
             tx.delete(first, key)?;
