@@ -82,6 +82,19 @@ impl Event {
     }
 }
 
+/// An event of a command that another group's leader has run on a copy of the key.
+#[derive(Clone, Debug)]
+pub struct RelayedEvent {
+    pub name: String,
+    pub class: char,
+}
+
+impl From<Event> for RelayedEvent {
+    fn from(event: Event) -> RelayedEvent {
+        RelayedEvent { name: event.name().to_owned(), class: event.class() }
+    }
+}
+
 /// The events of one operation on one key.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct KeyEvents {
@@ -229,12 +242,23 @@ impl KeyspaceServices {
         self.publish_event(keyspace, to, Event::RenameTo);
     }
 
+    pub fn publish_relayed(&self, keyspace: Keyspace, key: &[u8], events: &[RelayedEvent], expiry: Expiry) {
+        if self.settings().notify_keyspace_events.notifies_expired() {
+            self.expiries.set(keyspace, key, expiry);
+        }
+        events.iter().for_each(|event| self.publish_named(keyspace, key, &event.name, event.class));
+    }
+
     pub fn publish_event(&self, keyspace: Keyspace, key: &[u8], event: Event) {
+        self.publish_named(keyspace, key, event.name(), event.class());
+    }
+
+    fn publish_named(&self, keyspace: Keyspace, key: &[u8], name: &str, class: char) {
         let classes = self.settings().notify_keyspace_events;
-        if !classes.has(event.class()) || self.has_no_subscribers() {
+        if !classes.has(class) || self.has_no_subscribers() {
             return;
         }
-        let (database, name) = (keyspace.0, event.name());
+        let database = keyspace.0;
         if classes.has('K') {
             let channel = [format!("__keyspace@{database}__:").as_bytes(), key].concat();
             self.publish(Audience::All, &channel, name.as_bytes());

@@ -11,7 +11,7 @@ use corering_engine::{Error, Expiry, Keyspace, Tx};
 use super::blocked_clients::ServedReply;
 use super::cell::Response;
 use super::errors::CommandError;
-use super::events::{Event as KeyEvent, KeyEvents};
+use super::events::{Event as KeyEvent, KeyEvents, RelayedEvent};
 use super::sequencer::SequenceSlot;
 use super::services::{Audience, KeyspaceServices};
 
@@ -23,6 +23,12 @@ pub enum Notification {
         keyspace: Keyspace,
         from: Box<[u8]>,
         to: Box<[u8]>,
+        expiry: Expiry,
+    },
+    Relayed {
+        keyspace: Keyspace,
+        key: Box<[u8]>,
+        events: Box<[RelayedEvent]>,
         expiry: Expiry,
     },
     /// All keys of one database, or of all, were deleted.
@@ -76,6 +82,9 @@ impl Notification {
             Notification::Changed(keyspace, key, events) => services.publish_events(*keyspace, key, events),
             Notification::Renamed { keyspace, from, to, expiry } => {
                 services.publish_renamed(*keyspace, from, to, *expiry)
+            }
+            Notification::Relayed { keyspace, key, events, expiry } => {
+                services.publish_relayed(*keyspace, key, events, *expiry)
             }
             Notification::Flushed(keyspace) => services.expiries.clear(*keyspace),
             Notification::KeyReady(..) => {}

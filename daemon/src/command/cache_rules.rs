@@ -98,18 +98,29 @@ fn touch(client: &Client, keyspace: Keyspace, entry: &CommandEntry, request: Req
     specs.flat_map(|spec| spec.positions(request)).for_each(|at| client.touch(keyspace, request.arg(at)));
 }
 
-/// Applies the rules to a part of another group's transaction. An error ends all of that transaction.
-pub fn apply_to_part(client: &Client, keyspace: Keyspace, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
+/// Checks a part of another group's transaction. An error ends all of that transaction.
+pub fn check_space_for_part(
+    client: &Client,
+    keyspace: Keyspace,
+    entry: &CommandEntry,
+    request: Request<'_>,
+) -> CommandResult {
     let Some(limit) = client.cache_limit(keyspace) else { return Ok(()) };
     let (entry, request) = guard::inner_command(entry, request).unwrap_or((entry, request));
     let bytes: u64 = request.skip(1).iter().map(|arg| arg.len() as u64).sum();
-    if entry.command.flags.has(Flags::DENYOOM) && (bytes > limit.bytes || !client.cache_admits(keyspace, 0)) {
+    let grows = entry.command.flags.has(Flags::DENYOOM) && entry.command.name != "guard";
+    if grows && (bytes > limit.bytes || !client.cache_admits(keyspace, 0)) {
         client.refuse_cache_write(keyspace)?;
     }
-    if entry.read_keys != ReadKeys::None {
+    Ok(())
+}
+
+/// Records the accesses of a part of another group's transaction.
+pub fn touch_for_part(client: &Client, keyspace: Keyspace, entry: &CommandEntry, request: Request<'_>) {
+    let (entry, request) = guard::inner_command(entry, request).unwrap_or((entry, request));
+    if entry.read_keys != ReadKeys::None && client.may_have_cache_limit(keyspace) {
         touch(client, keyspace, entry, request);
     }
-    Ok(())
 }
 
 /// Whether a command needs space that no eviction can free. One that is larger than the whole limit

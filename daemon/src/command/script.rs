@@ -191,6 +191,7 @@ impl PreparedScript {
         let (selected, protocol) = (session.keyspace(), session.protocol());
         let mut response = HostResponse::Continue;
         let mut checks_space = self.when_full != WhenFull::Allow;
+        scheduler.spanning.iter_mut().for_each(|spanning| spanning.options.allows_oom = !checks_space);
         let result = loop {
             let script_request = match script.resume(response) {
                 ScriptStatus::Finished(Ok(reply)) => break AttemptResult::Done(reply),
@@ -226,6 +227,7 @@ impl PreparedScript {
         };
         // Dropping the script ends it if it has not finished.
         drop(script);
+        scheduler.spanning.iter_mut().for_each(|spanning| spanning.options.allows_oom = false);
         session.select(selected);
         session.swap_protocol(protocol);
         if let AttemptResult::Done(reply) = &result

@@ -209,15 +209,14 @@ fn tracking_blocking_locks_pauses_and_long_values_span_groups() {
 
 #[test]
 fn a_pipeline_gets_no_error_while_commits_over_groups_prepare_its_keys() {
-    let cluster = one_node();
-    grow(&cluster);
+    let (_cluster, port) = on_grown_node();
     for (rival, write) in [
         ("MSET a 1 b 1", "INCR b"),
         ("TX.SET # b 1", "INCR b"),
         ("TX.GET # b|TX.SET # a 1", "INCR b"),
         ("TX.CALL # MQ.SEND b x", "MQ.SEND b y"),
     ] {
-        check_pipelines(cluster.port(0), rival, write);
+        check_pipelines(port, rival, write);
     }
 }
 
@@ -272,7 +271,11 @@ fn check_tracking(port: u16) {
     expect(&mut writer, "MSET a 1 b 1 c 1 d 1 => OK");
     assert_eq!(next(&mut target), "message __redis__:invalidate d");
     for (client, commands, keys) in &mut cases {
-        assert_eq!(messages(client).join(" ").replace("invalidate ", ""), *keys, "{commands:?}");
+        // The participants send theirs after the writer has its reply.
+        let mut received = Vec::from_iter(keys.split_whitespace().map(|_| next(client)));
+        received.extend(messages(client));
+        received.sort();
+        assert_eq!(received.join(" ").replace("invalidate ", ""), *keys, "{commands:?}");
     }
 }
 
@@ -336,4 +339,51 @@ fn check_values(port: u16) {
         DBSIZE => QUEUED
         EXEC => ERR this request is not supported in a cluster with several groups: 'dbsize' goes from…",
     );
+}
+
+fn on_grown_node() -> (Cluster, u16) {
+    let cluster = one_node();
+    grow(&cluster);
+    let port = cluster.port(0);
+    (cluster, port)
+}
+
+#[test]
+fn commands_on_copies_write_and_report_as_they_do_within_a_group() {
+    let (_cluster, port) = on_grown_node();
+    // The same value replaces an ephemeral key, and aborts a transaction.
+    let mut client = connect(port, &["SESSION.OPEN TTL 600000", "SET a 1", "KEY.PUT b 1", "WATCH b", "RENAME a b"]);
+    expect(&mut client, "GET b => 1\nKEY.SESSION b => Null\nMULTI => OK\nEXEC => Null\nSADD c 1 => 1");
+    client.ok("CONFIG SET notify-keyspace-events KA");
+    let mut subscriber = connect(port, &["PSUBSCRIBE __keyspace@0__:*"]);
+    for (command, expected) in [
+        ("RENAME b a", &["a rename_to", "b rename_from"][..]),
+        ("RENAMENX a c", &[]),
+        ("COPY a b", &["b copy_to"]),
+        ("SUNIONSTORE d c", &["d sunionstore"]),
+        ("SUNIONSTORE d c", &["d sunionstore"]),
+        ("SDIFFSTORE d c c", &["d del"]),
+        ("SORT c STORE a", &["a sortstore"]),
+    ] {
+        client.cmd(command);
+        let mut events =
+            Vec::from_iter(expected.iter().map(|_| next(&mut subscriber).rsplit(':').next().unwrap().to_owned()));
+        events.sort();
+        assert_eq!(events, expected, "{command}");
+    }
+}
+
+#[test]
+fn other_groups_follow_the_options_and_limits_of_the_client() {
+    let (_cluster, port) = on_grown_node();
+    let mut client = connect(port, &["HELLO 3", "CLIENT TRACKING ON BCAST NOLOOP"]);
+    expect(&mut client, "MSET a 1 b 1 => OK\nINCR b => 2\nPING => PONG");
+
+    let mut client = connect(port, &["SESSION.OPEN TTL 600000", "SETRANGE c 700000 x", "SETRANGE d 700000 x"]);
+    client.call(&["CONFIG", "SET", "client-output-buffer-limit", "normal 1mb 0 0"]);
+    expect(&mut client, "MGET c d => ERR the reply would be longer…\nCONFIG SET maxmemory 100000 => OK");
+    until("the groups are full", || ["SET {c}1 1", "SET {d}1 1"].iter().all(|write| client.cmd(write).is_error()));
+    assert_eq!(text(&client.call(&["EVAL", "#!lua flags=allow-oom\nreturn redis.call('set', '{c}1', 1)", "0"])), "OK");
+    let token = text(&client.cmd("LOCK.ACQUIRE c").as_array().unwrap()[0]);
+    expect(&mut client, &format!("EVAL redis.call('set','{{c}}1',1) 0 => OOM…\nGUARD c {token} DEL d => 1"));
 }

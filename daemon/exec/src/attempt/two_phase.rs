@@ -2,6 +2,7 @@
 //!
 //! Guards: a participant's blocked clients are served in the commit that applies its writes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use corering_engine::prepared::{Decision, INTENT_CONFLICT, Prepare};
@@ -9,8 +10,10 @@ use corering_engine::{Expiry, Keys, Pending, Result, Tx};
 
 use super::ScriptAttempt;
 use crate::context::CommandContext;
+use crate::events::{Event, RelayedEvent};
 use crate::operation::Notification;
 use crate::watched::WatchedKey;
+use crate::work::PreparedCommand;
 
 pub(super) type WriteDecision = Box<dyn Fn(&mut Tx<'_>) -> Result<()> + Send>;
 
@@ -22,6 +25,41 @@ impl ScriptAttempt {
     /// The keys that it has read or written.
     pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
         self.watched.iter().map(WatchedKey::key)
+    }
+
+    /// Removes the notifications so far, and returns the events of each key.
+    pub fn take_events(&mut self) -> BTreeMap<Box<[u8]>, Vec<RelayedEvent>> {
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        let mut add =
+            |key, events: &[Event]| all.entry(key).or_default().extend(events.iter().copied().map(RelayedEvent::from));
+        for notification in self.notifications.drain(..) {
+            match notification {
+                Notification::Changed(_, key, changed) => add(key, &changed.events),
+                Notification::Renamed { from, to, .. } => {
+                    add(from, &[Event::RenameFrom]);
+                    add(to, &[Event::New, Event::RenameTo]);
+                }
+                _ => {}
+            }
+        }
+        all
+    }
+}
+
+impl PreparedCommand {
+    /// Has a command that changes one key publish `events` in place of its own.
+    pub fn replace_events(&mut self, events: Vec<RelayedEvent>) {
+        let Some(mut op) = self.op.take() else { return };
+        self.op = Some(Box::new(move |tx| {
+            let (response, mut notifications) = op(tx)?;
+            for notification in &mut notifications {
+                if let Notification::Changed(keyspace, key, own) = notification {
+                    let (keyspace, key, expiry) = (*keyspace, std::mem::take(key), own.expiry);
+                    *notification = Notification::Relayed { keyspace, key, events: events[..].into(), expiry };
+                }
+            }
+            Ok((response, notifications))
+        }));
     }
 }
 

@@ -14,6 +14,8 @@ const CHANNEL_BITS: u16 = 0b11 << 10;
 const ALL: &str = "g$lshzxetd";
 
 impl EventClasses {
+    pub const EVERY: EventClasses = EventClasses((1 << LETTERS.len()) - 1);
+
     pub fn parse(text: &str) -> Option<EventClasses> {
         let mut bits = 0;
         for letter in text.chars() {

@@ -14,6 +14,7 @@ mod settings;
 mod table;
 mod values;
 
+pub use self::events::EventClasses;
 pub use self::layers::{ConfigError, LoadedSettings, Source, load};
 pub use self::redis_flags::redis_flags;
 pub use self::scope::cluster_parameters;

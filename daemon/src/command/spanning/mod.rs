@@ -11,7 +11,7 @@ pub mod participant;
 mod parts;
 mod pieces;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use corering_exec::watched::WatchedKey;
 use corering_groups::{CallError, GroupId, SlotMap, Transaction};
 use corering_resp::Request;
 
-use self::participant::Message;
+use self::participant::{Message, PartOptions};
 use super::admin::pauses::wait_until_unpaused;
 use super::admit::{Origin, admit, may_forward};
 use super::reach::{CROSS_SLOT, Reach};
@@ -74,6 +74,7 @@ pub struct Spanning {
     own: SlotRange,
     map: Arc<SlotMap>,
     writes: bool,
+    pub options: PartOptions,
 }
 
 impl Spanning {
@@ -82,11 +83,16 @@ impl Spanning {
         let groups = Arc::clone(cluster.groups());
         let leader = session.shared().group.clone().or_else(|| groups.root.leader()).ok_or(Error::Closed)?;
         let map = Arc::clone(&groups.slot_map());
+        let writer = session
+            .caching()
+            .filter(|it| it.tracker.mode.no_loop)
+            .map(|_| session.info().id.wrapping_sub(session.id_offset()));
         Ok(Spanning {
             txn: Transaction::new(groups, leader, Rc::clone(&session.thread().executor)),
             own,
             map,
             writes: false,
+            options: PartOptions { writer, ..PartOptions::default() },
         })
     }
 
@@ -112,7 +118,9 @@ impl Spanning {
             Some((self.slots_of(span.first).ok().filter(|slots| span.is_within(*slots))?, request))
         });
         let remote = Vec::from_iter(placed.filter(|(slots, _)| *slots != self.own));
-        let messages = remote.into_iter().map(|(slots, it)| (GroupId::of(slots), Message::command(session.ctx(), it)));
+        let messages = remote
+            .into_iter()
+            .map(|(slots, it)| (GroupId::of(slots), Message::command(session.ctx(), &self.options, it)));
         self.txn.run_ahead(messages).await.map_err(command_error)
     }
 
@@ -123,17 +131,17 @@ impl Spanning {
         attempt: &mut ScriptAttempt,
         watched: &[WatchedKey],
     ) -> Result<bool, CommandError> {
-        for key in watched {
+        let mut shares = BTreeMap::<GroupId, Vec<WatchedKey>>::new();
+        for key in watched.iter().cloned() {
             if session.client().owns(key.key()) {
-                session.ctx().add_watched(attempt, key.clone());
-                continue;
-            }
-            let group = self.map.group_of(key.key()).ok_or(UNAVAILABLE)?;
-            if self.txn.run(vec![(group, Message::watch(key))]).await.map_err(command_error)? != [[1]] {
-                return Ok(false);
+                session.ctx().add_watched(attempt, key);
+            } else {
+                shares.entry(self.map.group_of(key.key()).ok_or(UNAVAILABLE)?).or_default().push(key);
             }
         }
-        Ok(session.ctx().validate_attempt(attempt).await?)
+        let replies =
+            self.send(shares.into_iter().map(|(group, keys)| (group, Message::watch(keys))).collect()).await?;
+        Ok(replies.iter().all(|reply| reply == &[1]) && session.ctx().validate_attempt(attempt).await?)
     }
 
     async fn commit(

@@ -13,6 +13,7 @@ use corering_exec::attempt::{AttemptResult, ScriptAttempt};
 use corering_exec::cell::Response;
 use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
+use corering_exec::events::RelayedEvent;
 use corering_exec::services::KeyspaceServices;
 use corering_exec::watched::WatchedKey;
 use corering_groups::{CallError, CallResult, Draft, Footprint, Leader, Participant};
@@ -20,8 +21,9 @@ use corering_resp::{Protocol, Request};
 
 use super::{CONFLICT, is_conflict};
 use crate::command::reach::{CROSS_SLOT, Reach, lock_sessions};
-use crate::command::table;
+use crate::command::{cache_rules, table};
 use crate::connection::forwarding::batch::Requests;
+use crate::connection::forwarding::groups::id_offset;
 use crate::connection::forwarding::wire::{Wire, wire_struct};
 
 /// A command waits for the resolve of an earlier transaction on its keys, in pauses that grow by this
@@ -29,25 +31,40 @@ use crate::connection::forwarding::wire::{Wire, wire_struct};
 const INTENT_WAIT_STEP: Duration = Duration::from_micros(100);
 const INTENT_WAITS: u32 = 20;
 
-/// Either a watched key, whose reply says whether it is unchanged, or one command and its context.
+/// How a command runs, beyond what its context says.
+#[derive(Clone, Default)]
+pub struct PartOptions {
+    /// The id of a client that tracks with NOLOOP.
+    pub(super) writer: Option<u64>,
+    /// The command comes from a script that declares `allow-oom`.
+    pub allows_oom: bool,
+    /// Replace the keyspace events of the command.
+    pub(super) events: Option<Vec<RelayedEvent>>,
+}
+
+wire_struct!(PartOptions { writer, allows_oom, events });
+wire_struct!(RelayedEvent { name, class });
+
+/// Either watched keys, whose reply says whether they are unchanged, or one command and its context.
 #[derive(Default)]
 pub(super) struct Message {
-    watched: Option<WatchedKey>,
+    watched: Option<Vec<WatchedKey>>,
     command: Requests,
     keyspace: Keyspace,
     is_resp3: bool,
     is_script: bool,
     lock_session: Option<SessionKey>,
+    options: PartOptions,
 }
 
-wire_struct!(Message { watched, command, keyspace, is_resp3, is_script, lock_session });
+wire_struct!(Message { watched, command, keyspace, is_resp3, is_script, lock_session, options });
 
 impl Message {
-    pub fn watch(key: &WatchedKey) -> Vec<u8> {
-        Message { watched: Some(key.clone()), ..Message::default() }.to_bytes()
+    pub fn watch(keys: Vec<WatchedKey>) -> Vec<u8> {
+        Message { watched: Some(keys), ..Message::default() }.to_bytes()
     }
 
-    pub fn command(ctx: &CommandContext, request: Request<'_>) -> Vec<u8> {
+    pub fn command(ctx: &CommandContext, options: &PartOptions, request: Request<'_>) -> Vec<u8> {
         let (CommandContext { keyspace, is_script, lock_session, .. }, mut command) = (ctx, Requests::default());
         command.push(request);
         let is_resp3 = ctx.protocol == Protocol::Resp3;
@@ -58,6 +75,7 @@ impl Message {
             is_resp3,
             is_script: *is_script,
             lock_session: *lock_session,
+            options: options.clone(),
         }
         .to_bytes()
     }
@@ -95,11 +113,24 @@ pub(super) async fn run_here(
     attempt: &mut ScriptAttempt,
     request: Request<'_>,
 ) -> Result<Response, CommandError> {
-    let handler = table::find_for_request(request).and_then(|entry| entry.command.handler.key_handler());
-    let command = match handler.ok_or(CROSS_SLOT).and_then(|handler| handler(ctx, request)) {
-        Ok(work) => work.prepare(ctx),
-        Err(error) => return Ok(Response::Failed(error)),
-    };
+    run_with_events(ctx, attempt, request, None).await
+}
+
+pub(super) async fn run_with_events(
+    ctx: &CommandContext,
+    attempt: &mut ScriptAttempt,
+    request: Request<'_>,
+    events: Option<Vec<RelayedEvent>>,
+) -> Result<Response, CommandError> {
+    let entry = table::find_for_request(request).ok_or(CROSS_SLOT)?;
+    let mut command =
+        match entry.command.handler.key_handler().ok_or(CROSS_SLOT).and_then(|handler| handler(ctx, request)) {
+            Ok(work) => work.prepare(ctx),
+            Err(error) => return Ok(Response::Failed(error)),
+        };
+    if let Some(events) = events {
+        command.replace_events(events);
+    }
     match ctx.try_command_response(attempt, command).await {
         AttemptResult::Done(response) => Ok(response),
         AttemptResult::Retry(capacity) => Err(capacity.await.map_or_else(CommandError::from, |()| CONFLICT)),
@@ -156,14 +187,17 @@ struct CommandDraft {
 }
 
 impl CommandDraft {
-    async fn run_command(&mut self, request: Request<'_>, executor: &dyn Executor) -> CallResult {
+    async fn run_command(&mut self, request: Request<'_>, options: PartOptions, executor: &dyn Executor) -> CallResult {
         let (leader, entry) =
             self.leader.upgrade().zip(table::find_for_request(request)).ok_or(CallError::Unavailable)?;
         if !leader.client.slots().is_some_and(|slots| Reach::of(entry, request).fits(slots)) {
             return Err(CallError::Unavailable);
         }
-        crate::command::cache_rules::apply_to_part(&leader.client, self.ctx.keyspace, entry, request)
-            .map_err(call_error)?;
+        if !options.allows_oom {
+            cache_rules::check_space_for_part(&leader.client, self.ctx.keyspace, entry, request).map_err(call_error)?;
+        }
+        cache_rules::touch_for_part(&leader.client, self.ctx.keyspace, entry, request);
+        self.ctx.client = leader.client.marked(options.writer.map_or(0, |id| id.wrapping_add(id_offset(leader.group))));
         for key in lock_sessions(entry, request, self.ctx.lock_session) {
             leader.admit_session(key).await?;
         }
@@ -175,7 +209,8 @@ impl CommandDraft {
             }
             executor.sleep(round * INTENT_WAIT_STEP).await;
         }
-        run_here(&self.ctx, &mut self.attempt, request).await.map(encode_response).map_err(call_error)
+        let response = run_with_events(&self.ctx, &mut self.attempt, request, options.events).await;
+        response.map(encode_response).map_err(call_error)
     }
 }
 
@@ -189,15 +224,17 @@ impl Draft for CommandDraft {
             let malformed = || CallError::Failed("a group has sent a malformed command".to_owned());
             let (message, ctx) = (Message::take(&mut &*bytes).ok_or_else(malformed)?, &mut self.ctx);
             if let Some(watched) = message.watched {
-                ctx.client.owns(watched.key()).then_some(()).ok_or(CallError::Unavailable)?;
-                ctx.add_watched(&mut self.attempt, watched);
+                for key in watched {
+                    ctx.client.owns(key.key()).then_some(()).ok_or(CallError::Unavailable)?;
+                    ctx.add_watched(&mut self.attempt, key);
+                }
                 return Ok(vec![self.validate().await?.into()]);
             }
             (ctx.keyspace, ctx.is_script, ctx.lock_session) =
                 (message.keyspace, message.is_script, message.lock_session);
             ctx.protocol = if message.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
             let request = message.command.iter().next().ok_or_else(malformed)?;
-            self.run_command(request, executor).await.and_then(|reply| self.pieces.send(reply))
+            self.run_command(request, message.options, executor).await.and_then(|reply| self.pieces.send(reply))
         })
     }
 

@@ -1,24 +1,27 @@
 //! Turns one command into commands that each stay within a group.
 //!
 //! Commands that treat their keys alike are divided. For the others the coordinator copies the values,
-//! runs the command on the copies, and writes back those that have changed.
+//! runs the command on the copies, and writes back those that it has written, with its events.
 
 mod streams;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use corering_engine::slots::{SlotRange, slot_of};
 use corering_exec::SCRATCH;
 use corering_exec::attempt::{AttemptResult, ScriptAttempt, value_of};
 use corering_exec::cell::Response;
+use corering_exec::config::{EventClasses, Settings};
 use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
+use corering_exec::events::{Event, RelayedEvent};
 use corering_groups::GroupId;
 use corering_resp::{OwnedRequest, Reply, Request, Value, direct};
 use corering_types::args::parse_database;
 use corering_types::key::sort::referenced_keys;
 
-use super::participant::{Message, decode_response, run_here};
+use super::participant::{Message, decode_response, run_here, run_with_events};
 use super::{Spanning, UNAVAILABLE, command_error};
 use crate::command::reach::{CROSS_SLOT, Reach};
 use crate::command::spec::{Access, Flags};
@@ -93,6 +96,10 @@ impl Spanning {
             .ok_or(UNAVAILABLE)
     }
 
+    pub(super) async fn send(&mut self, messages: Vec<(GroupId, Vec<u8>)>) -> Outcome<Vec<Vec<u8>>> {
+        super::pieces::run(&mut self.txn, messages).await.map_err(command_error)
+    }
+
     /// The groups must differ.
     async fn run_parts(
         &mut self,
@@ -101,13 +108,15 @@ impl Spanning {
         parts: &[(GroupId, Request<'_>)],
     ) -> Outcome<Vec<Response>> {
         let own = GroupId::of(self.own);
-        let remote =
-            parts.iter().filter(|(group, _)| *group != own).map(|(group, part)| (*group, Message::command(ctx, *part)));
-        let mut replies = super::pieces::run(&mut self.txn, remote.collect()).await.map_err(command_error)?.into_iter();
+        let remote = parts
+            .iter()
+            .filter(|(group, _)| *group != own)
+            .map(|(group, part)| (*group, Message::command(ctx, &self.options, *part)));
+        let mut replies = self.send(remote.collect()).await?.into_iter();
         let mut responses = Vec::new();
         for (group, part) in parts {
             responses.push(match *group == own {
-                true => run_here(ctx, attempt, *part).await?,
+                true => run_with_events(ctx, attempt, *part, self.options.events.clone()).await?,
                 false => replies.next().and_then(decode_response).ok_or(UNAVAILABLE)?,
             });
         }
@@ -199,7 +208,7 @@ impl Division<'_> {
                 None => reply.null(),
             }
         }
-        Ok(Response::Raw(bytes))
+        Ok(Response::encoded(bytes, self.ctx.reply_bytes_max()))
     }
 
     /// Whether a reply for the caller is null.
@@ -261,8 +270,15 @@ impl Division<'_> {
         if copy.is_none() || find(b"replace").is_none() && self.count(b"exists", &[to]).await? > 0 {
             return Ok(Response::Integer(0));
         }
-        to_value(self.spanning.run(&self.values, self.attempt, restore(to, &copy).request()).await?)?;
+        self.write_back(to, &copy, vec![Event::New.into(), Event::CopyTo.into()]).await?;
         Ok(Response::Integer(1))
+    }
+
+    async fn write_back(&mut self, key: &[u8], copy: &Copied, events: Vec<RelayedEvent>) -> Outcome<()> {
+        self.spanning.options.events = Some(events);
+        let response = self.spanning.run(&self.values, self.attempt, restore(key, copy).request()).await;
+        self.spanning.options.events = None;
+        to_value(response?).map(drop)
     }
 
     /// Copies the strings and hash fields that the patterns of SORT name. `scratch` has its other keys.
@@ -311,13 +327,18 @@ impl Division<'_> {
         if entry.command.name.starts_with("sort") {
             self.copy_referenced(request, &values, &mut scratch).await?;
         }
-        let response = run_here(&ctx, &mut scratch, request).await?;
+        scratch.take_events();
+        // Only an event shows that a key was overwritten with the same value.
+        let settings = Arc::new(Settings { notify_keyspace_events: EventClasses::EVERY, ..ctx.settings().clone() });
+        let response = run_here(&CommandContext { settings, ..ctx }, &mut scratch, request).await?;
+        let mut events = scratch.take_events();
         for (key, original) in originals {
             let payload = run_here(&values, &mut scratch, command(&[b"dump", key]).request()).await?;
             let copy =
                 to_copy(payload, run_here(&values, &mut scratch, command(&[b"pexpiretime", key]).request()).await?)?;
-            if copy != original {
-                to_value(self.spanning.run(&self.values, self.attempt, restore(key, &copy).request()).await?)?;
+            let events = events.remove(key).unwrap_or_default();
+            if copy != original || !events.is_empty() {
+                self.write_back(key, &copy, events).await?;
             }
         }
         Ok(response)

@@ -87,6 +87,16 @@ impl Wire for bool {
     }
 }
 
+impl Wire for char {
+    fn put(&self, out: &mut Vec<u8>) {
+        u32::from(*self).put(out);
+    }
+
+    fn take(input: &mut &[u8]) -> Option<char> {
+        char::from_u32(Wire::take(input)?)
+    }
+}
+
 impl Wire for Vec<u8> {
     fn put(&self, out: &mut Vec<u8>) {
         put_bytes(self, out);

@@ -75,6 +75,14 @@ impl Division<'_> {
                 error => return Ok(error),
             }
         }
-        Ok(if found.is_empty() { nothing } else { Response::Raw([header(found.len()), found.concat()].concat()) })
+        if found.is_empty() {
+            return Ok(nothing);
+        }
+        found.insert(0, header(found.len()));
+        match Response::encoded(found.concat(), self.ctx.reply_bytes_max()) {
+            // Entries that the consumer does not get must not become pending.
+            Response::Failed(error) if entry.command.name == "xreadgroup" => Err(error),
+            response => Ok(response),
+        }
     }
 }
