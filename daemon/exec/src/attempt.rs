@@ -138,18 +138,19 @@ impl CommandContext {
             attempt.shards = (0..self.client().shard_count()).map(ShardId).collect();
         }
         let (keyspace, mut new_keys) = (program.keyspace, Vec::new());
-        for entry in program.keys.into_iter().map(|key| (keyspace, key)) {
+        let destination = program.destination.and_then(|other| Some((other, program.keys.last()?.clone())));
+        for entry in program.keys.into_iter().map(|key| (keyspace, key)).chain(destination) {
             if !attempt.seen_keys.contains(&entry) {
                 if let Err(error) = check_sizes(&entry.1, 0) {
                     return AttemptResult::Failed(error.into());
                 }
                 attempt.add_shard(self.client().shard_of(&entry.1));
-                new_keys.push(entry.1.clone());
+                new_keys.push(entry.clone());
                 attempt.seen_keys.insert(entry);
             }
         }
         let result = self.client().run_uncommitted(&attempt.shards, |tx| {
-            for key in new_keys {
+            for (keyspace, key) in new_keys {
                 attempt.watched.push(WatchedKey::capture(tx, keyspace, key)?);
             }
             if starts_full_scan {

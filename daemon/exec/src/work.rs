@@ -337,7 +337,7 @@ impl<'a> Work<'a> {
             WorkKind::Guards => (None, Response::Ok),
             kind => (Some(build_op(kind, &keys, may_unblock, ctx)), Response::Null),
         };
-        PreparedCommand { keyspace, keys, all_keys, guards, op, response }
+        PreparedCommand { keyspace, destination: None, keys, all_keys, guards, op, response }
     }
 }
 
@@ -345,6 +345,8 @@ impl<'a> Work<'a> {
 pub struct PreparedCommand {
     /// The keyspace of `keys`.
     pub keyspace: Keyspace,
+    /// Another keyspace in which it uses its last key.
+    pub destination: Option<Keyspace>,
     pub keys: Vec<Vec<u8>>,
     /// The command reads keys that it does not name.
     pub all_keys: bool,
@@ -359,6 +361,7 @@ impl PreparedCommand {
     pub fn with_response(response: Response) -> PreparedCommand {
         PreparedCommand {
             keyspace: Keyspace::DEFAULT,
+            destination: None,
             keys: Vec::new(),
             all_keys: false,
             guards: Vec::new(),

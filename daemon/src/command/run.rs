@@ -2,13 +2,16 @@
 
 use std::sync::atomic::Ordering;
 
+use corering_engine::Keyspace;
 use corering_exec::cell::Response;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::executor::Progress;
 use corering_exec::work::{PreparedCommand, Work, WorkResult};
 use corering_resp::Request;
+use corering_types::args::parse_database;
 
 use super::key_audit::audit;
+use super::lock::guard;
 use super::permissions;
 use super::secrets::{REDACTED, secret_positions};
 use super::table::{self, CommandEntry};
@@ -184,7 +187,8 @@ pub async fn prepare_command(
         let started_ns = start_timer(session);
         let mut work_result = handler(session.ctx(), request);
         audit(entry, request, &mut work_result);
-        let prepared = work_result.map(|work| work.prepare(session.ctx()));
+        let prepared = work_result
+            .map(|work| PreparedCommand { destination: destination_of(entry, request), ..work.prepare(session.ctx()) });
         if let Some(stats) = session.shard_stats() {
             let busy = stats.commands_by_name.end(started_ns);
             record_call(session, entry, request, busy, prepared.is_err());
@@ -195,6 +199,16 @@ pub async fn prepare_command(
     let outcome = run_on_connection(session, entry, request).await;
     let response = Response::Raw(session.executor.take_captured());
     outcome.map(|()| PreparedCommand::with_response(response))
+}
+
+/// The database that MOVE or COPY names.
+pub fn destination_of(entry: &CommandEntry, request: Request<'_>) -> Option<Keyspace> {
+    let position = match entry.command.name {
+        "move" => 2,
+        "copy" => (3..request.len()).rfind(|at| request.arg(*at).eq_ignore_ascii_case(b"db"))? + 1,
+        _ => return guard::inner_command(entry, request).and_then(|(entry, inner)| destination_of(entry, inner)),
+    };
+    parse_database(request.arg(position)).ok()
 }
 
 /// Counts a request that was rejected before it ran.

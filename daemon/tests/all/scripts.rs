@@ -423,3 +423,20 @@ fn a_shutdown_lets_short_scripts_finish() {
         assert!(server.stop().success());
     });
 }
+
+#[test]
+fn a_script_does_not_overwrite_a_new_key_in_the_database_that_it_moves_or_copies_to() {
+    let server = Server::start(&["--shards", "2"]);
+    let (mut client, mut other) = (server.client(), server.client());
+    other.ok("SELECT 1");
+    let script = "local done = redis.call(unpack(ARGV)) for i = 1, 2e6 do end return done";
+    for (round, command) in [&["MOVE", "k", "1"][..], &["COPY", "k", "k", "DB", "1"]].repeat(4).into_iter().enumerate()
+    {
+        other.integer("DEL k");
+        client.ok("SET k moved");
+        client.send(&[&["EVAL", script, "0"], command].concat()).unwrap();
+        std::thread::sleep(std::time::Duration::from_millis(round as u64));
+        let created = other.integer("SETNX k new");
+        assert_eq!(client.reply().unwrap(), Value::Integer(1 - created), "{command:?}");
+    }
+}

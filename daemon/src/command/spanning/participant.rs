@@ -21,7 +21,7 @@ use corering_resp::{Protocol, Request};
 
 use super::{CONFLICT, is_conflict};
 use crate::command::reach::{CROSS_SLOT, Reach, lock_sessions};
-use crate::command::{cache_rules, table};
+use crate::command::{cache_rules, run, table};
 use crate::connection::forwarding::batch::Requests;
 use crate::connection::forwarding::groups::id_offset;
 use crate::connection::forwarding::wire::{Wire, wire_struct};
@@ -128,6 +128,7 @@ pub(super) async fn run_with_events(
             Ok(work) => work.prepare(ctx),
             Err(error) => return Ok(Response::Failed(error)),
         };
+    command.destination = run::destination_of(entry, request);
     if let Some(events) = events {
         command.replace_events(events);
     }
