@@ -176,6 +176,19 @@ pub async fn run_on_connection(session: &mut Session, entry: &CommandEntry, requ
     }
 }
 
+/// Records the statistics of a command that `run` executes in place of its handler.
+pub async fn record<T>(
+    session: &mut Session,
+    entry: &CommandEntry,
+    request: Request<'_>,
+    run: impl AsyncFnOnce(&mut Session) -> Result<T, CommandError>,
+) -> Result<T, CommandError> {
+    let (outcome, busy) = BusyTime::measure(run(session)).await;
+    session.interrupt_timing();
+    record_call(session, entry, request, busy, outcome.is_err());
+    outcome
+}
+
 /// Prepares a command as part of an atomic operation. A command that does not operate on keys runs
 /// immediately, and the result holds its reply.
 pub async fn prepare_command(

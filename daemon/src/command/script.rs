@@ -458,7 +458,8 @@ async fn call_command(
         && spanning.takes(entry, request)
     {
         let ctx = corering_exec::context::CommandContext { is_script: true, ..session.ctx().clone() };
-        let response = Box::pin(spanning.run(&ctx, attempt, request)).await;
+        let run = async |_: &mut Session| spanning.run(&ctx, attempt, request).await;
+        let response = Box::pin(run::record(session, entry, request, run)).await;
         scheduler.wrote |= entry.command.flags.has(Flags::WRITE);
         return Ok(response.map_or_else(AttemptResult::Failed, corering_exec::attempt::value_of));
     }

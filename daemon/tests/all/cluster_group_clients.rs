@@ -387,3 +387,28 @@ fn other_groups_follow_the_options_and_limits_of_the_client() {
     let token = text(&client.cmd("LOCK.ACQUIRE c").as_array().unwrap()[0]);
     expect(&mut client, &format!("EVAL redis.call('set','{{c}}1',1) 0 => OOM…\nGUARD c {token} DEL d => 1"));
 }
+
+#[test]
+fn a_wait_for_a_key_lock_ends_when_its_permission_is_revoked() {
+    let (_cluster, port) = on_grown_node();
+    let mut admin = connect(port, &["ACL SETUSER u on >word +@all ~a"]);
+    let mut user = connect(port, &["AUTH u word"]);
+    let [held, awaited] = [&mut admin, &mut user].map(|it| format!("TX.GETFORUPDATE {} a", it.text("TX.BEGIN")));
+    admin.cmd(&held);
+    block(&mut user, &awaited);
+    admin.ok("ACL SETUSER u resetkeys");
+    assert_eq!(next(&mut user), "NOPERM No permissions to access a key");
+}
+
+#[test]
+fn statistics_cover_all_groups_since_their_reset() {
+    let (_cluster, port) = on_grown_node();
+    let mut client = connect(port, &["SESSION.OPEN TTL 600000", "LOCK.ACQUIRE a", "MULTI", "GET a", "EXEC"]);
+    for command in ["CONFIG RESETSTAT", "LOCK.ACQUIRE b", "MGET a b", "MULTI", "GET b", "STRLEN c", "EXEC"] {
+        client.cmd(command);
+    }
+    let info = client.text("INFO locks transactions commandstats");
+    for line in ["lock_grants:1\r", "exec_committed:1\r", "cmdstat_mget:calls=1,", "cmdstat_strlen:calls="] {
+        assert!(info.contains(line), "{line}\n{info}");
+    }
+}

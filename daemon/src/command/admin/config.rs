@@ -178,8 +178,11 @@ fn set_failed(name: &[u8], reason: &str) -> CommandResult {
 }
 
 fn resetstat(session: &mut Session, _: Request<'_>) -> CommandResult {
-    session.stats().reset(session.shared().engine.stats().lock_counts());
-    session.stats().base_evicted_keys.store(session.client().evicted_keys(), std::sync::atomic::Ordering::Relaxed);
+    session.stats().reset();
+    let led = Vec::from_iter(session.shared().led_groups.lock().values().filter_map(std::sync::Weak::upgrade));
+    for shared in led.iter().chain([&session.thread().shared]) {
+        shared.engine_stats.reset(&shared.engine);
+    }
     session.reply().ok();
     Ok(())
 }

@@ -20,7 +20,7 @@ use crate::connection::session::Session;
 use crate::connection::shared::Shared;
 
 /// The starts of the fields that describe one engine. The others describe a node, or the root group.
-const OF_ENGINE: [&str; 11] = [
+const OF_ENGINE: [&str; 12] = [
     "rdb_changes",
     "aof_current_size",
     "log_bytes",
@@ -28,6 +28,7 @@ const OF_ENGINE: [&str; 11] = [
     "damaged_blocks",
     "lock_",
     "transactions_",
+    "exec_",
     "recovered_",
     "maxmemory_used",
     "expired_keys",
@@ -56,7 +57,7 @@ fn section(shared: &Shared, name: &str) -> Result<String, Error> {
             // This updates the count of expired keys.
             let _ = block_on(shared.engine.client().key_counts());
             let expired = shared.engine.stats().sum(|shard| shard.expired_keys);
-            format!("expired_keys:{expired}\r\nevicted_keys:{}\r\n", shared.engine.client().evicted_keys())
+            format!("expired_keys:{expired}\r\nevicted_keys:{}\r\n", shared.engine_stats.evicted_keys(&shared.engine))
         }
         "locks" => info::locks(shared),
         "transactions" => info::transactions(shared),

@@ -338,7 +338,7 @@ async fn stats(session: &Session) -> String {
         "sync_partial_ok": 0,
         "sync_partial_err": 0,
         "expired_keys": session.shared().engine.stats().sum(|shard| shard.expired_keys),
-        "evicted_keys": session.client().evicted_keys().saturating_sub(session.stats().base_evicted_keys.load(Ordering::Relaxed)),
+        "evicted_keys": session.shared().engine_stats.evicted_keys(&session.shared().engine),
         "evicted_clients": 0,
         "keyspace_hits": sum.hits,
         "keyspace_misses": sum.misses,
@@ -367,8 +367,7 @@ async fn stats(session: &Session) -> String {
 pub(super) fn locks(shared: &Shared) -> String {
     let engine = shared.engine.stats();
     let waits = engine.lock_waits();
-    let counts =
-        if shared.group.is_some() { engine.lock_counts() } else { shared.stats.lock_counts(&engine.lock_counts()) };
+    let counts = shared.engine_stats.lock_counts(&engine.lock_counts());
     fields! {
         "lock_sessions": shared.engine.client().session_count(),
         "lock_names": engine.sum(|shard| shard.locks),
@@ -414,6 +413,11 @@ fn stages(session: &Session) -> String {
 
 pub(super) fn transactions(shared: &Shared) -> String {
     let counts = shared.engine.stats().transactions;
+    let (of_group, of_server) = (&shared.engine_stats, shared.stats.sum());
+    let [exec_committed, exec_watched] = match shared.engine.client().slots() {
+        Some(_) => [&of_group.exec_committed, &of_group.exec_watched].map(|count| count.load(Ordering::Relaxed)),
+        None => [of_server.exec_committed, of_server.exec_watched],
+    };
     fields! {
         "transactions_begun": counts.begun,
         "transactions_retried": counts.retried,
@@ -431,8 +435,8 @@ pub(super) fn transactions(shared: &Shared) -> String {
         "transactions_age_ms_max": counts.age_ms_max,
         "recovered_commits_stood": counts.decided.stood,
         "recovered_commits_fell": counts.decided.fell,
-        "exec_committed": shared.stats.sum().exec_committed,
-        "exec_refused_watched": shared.stats.sum().exec_watched,
+        "exec_committed": exec_committed,
+        "exec_refused_watched": exec_watched,
     }
 }
 

@@ -32,9 +32,8 @@ use parking_lot::Mutex;
 use super::participant::Commands;
 use super::parts::is_null;
 use super::{CONFLICT, UNAVAILABLE, commit, reply};
-use crate::command::permissions;
 use crate::command::script_scheduler::ScriptScheduler;
-use crate::command::table::{self, CommandEntry};
+use crate::command::table;
 use crate::connection::Session;
 use crate::connection::forwarding::batch::Requests;
 use crate::connection::forwarding::wire::{Wire, wire_struct};
@@ -148,15 +147,8 @@ async fn register(session: &Session, wait: &Wait) -> Result<WaitGuard, CommandEr
     Ok(guard)
 }
 
-pub(super) async fn run(
-    session: &mut Session,
-    entry: &CommandEntry,
-    request: Request<'_>,
-    mut wait: Wait,
-) -> CommandResult {
-    permissions::begin_wait(session, entry, request);
+pub(super) async fn run(session: &mut Session, request: Request<'_>, mut wait: Wait) -> CommandResult {
     let outcome = wait_until_served(session, request, &mut wait).await;
-    permissions::end_wait(session, entry, request)?;
     if wait.value_type == STREAM && session.attempt.has_blocked {
         session.invalidate_again(&Vec::from_iter(wait.seen.keys().map(Vec::as_slice)));
     }

@@ -35,6 +35,7 @@ use super::script_scheduler::ScriptScheduler;
 use super::services::is_barrier;
 use super::spec::Flags;
 use super::table::{self, CommandEntry};
+use super::{permissions, run};
 use crate::connection::Session;
 
 /// After this many conflicts, an attempt first reserves its groups.
@@ -246,18 +247,31 @@ pub async fn run_request(session: &mut Session, request: Request<'_>) -> Command
     // It was made without the streams of other groups.
     session.attempt.effects.continuation = None;
     session.info().set_command(entry.index);
+    session.shard_stats().inspect(|stats| stats.commands.add(1));
     if session.shared().pauses.is_active()
         && !(wait_until_unpaused(session, entry, request).await && session.refresh_user())
     {
         return Ok(());
     }
-    admit(session, entry, request, Origin::Request)?;
-    let Some(handler) = entry.command.handler.key_handler() else {
-        return interactive::run(session, entry, request).await;
+    admit(session, entry, request, Origin::Request).inspect_err(|_| run::count_rejected(session, request))?;
+    let may_block = permissions::begin_wait(session, entry, request);
+    let outcome = match entry.command.handler.key_handler() {
+        Some(_) => {
+            run::record(session, entry, request, async |session| run_on_keys(session, entry, request).await).await
+        }
+        None => interactive::run(session, entry, request).await,
     };
+    if may_block {
+        permissions::end_wait(session, entry, request)?;
+    }
+    outcome
+}
+
+async fn run_on_keys(session: &mut Session, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
+    let handler = entry.command.handler.key_handler().ok_or(CROSS_SLOT)?;
     // Checks the arguments.
     if let Some(wait) = blocking::Wait::of(handler(session.ctx(), request)?) {
-        return Box::pin(blocking::run(session, entry, request, wait)).await;
+        return Box::pin(blocking::run(session, request, wait)).await;
     }
     let body = async |session: &mut Session, attempt: &mut ScriptAttempt, scheduler: &mut ScriptScheduler| {
         let spanning = scheduler.spanning.as_mut().expect("`commit` has set it");

@@ -4,6 +4,8 @@
 //! the check of the watched keys. Commands that do not operate on keys run after it and reply in
 //! their queued positions, so a PUBLISH announces what has already happened.
 
+use std::sync::atomic::Ordering;
+
 use corering_engine::Keyspace;
 use corering_engine::runtime::LocalFuture;
 use corering_exec::attempt::{AttemptResult, ScriptAttempt};
@@ -225,6 +227,11 @@ async fn reply_exec(
     if let Some(stats) = session.shard_stats() {
         if results.is_some() { stats.exec_committed.add(1) } else { stats.exec_watched.add(1) }
     }
+    if session.client().slots().is_some() {
+        let stats = &session.shared().engine_stats;
+        let count = if results.is_some() { &stats.exec_committed } else { &stats.exec_watched };
+        count.fetch_add(1, Ordering::Relaxed);
+    }
     let Some(results) = results else {
         session.select(selected);
         session.reply().null_array();
@@ -357,7 +364,8 @@ async fn try_queued_command(
     if let Some(spanning) = &mut scheduler.spanning
         && spanning.takes(entry, request)
     {
-        let response = Box::pin(spanning.run(session.ctx(), attempt, request)).await;
+        let run = async |session: &mut Session| spanning.run(session.ctx(), attempt, request).await;
+        let response = Box::pin(run::record(session, entry, request, run)).await;
         return response.map(ExecResult::Replied).map_or_else(AttemptResult::Failed, AttemptResult::Done);
     }
     match run::prepare_command(session, entry, request).await {

@@ -1,6 +1,7 @@
 //! Counters for INFO. Each shard's thread writes its own, and a reader sums them.
 
 pub mod command_times;
+pub mod engine;
 pub mod latency;
 
 use std::collections::BTreeMap;
@@ -9,7 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use corering_engine::ShardId;
-use corering_engine::shard::lock_counts::LockCounts;
 use corering_exec::counter::Counter;
 use corering_exec::lookups::Lookups;
 use crossbeam_utils::CachePadded;
@@ -81,8 +81,6 @@ pub struct Stats {
     shards: Vec<CachePadded<ShardStats>>,
     /// The totals at the last CONFIG RESETSTAT.
     base: Mutex<Sum>,
-    base_locks: Mutex<LockCounts>,
-    pub base_evicted_keys: AtomicU64,
     base_commands: Mutex<BTreeMap<u32, CommandSum>>,
     base_codes: Mutex<BTreeMap<String, u64>>,
     codes: Mutex<BTreeMap<String, u64>>,
@@ -106,8 +104,6 @@ impl Stats {
             names,
             shards: (0..shards).map(|_| CachePadded::new(ShardStats::new(names.count))).collect(),
             base: Mutex::default(),
-            base_locks: Mutex::default(),
-            base_evicted_keys: AtomicU64::new(0),
             base_commands: Mutex::default(),
             base_codes: Mutex::default(),
             codes: Mutex::default(),
@@ -140,14 +136,8 @@ impl Stats {
         self.total().since(*self.base.lock())
     }
 
-    /// The engine's lock counts since the last reset.
-    pub fn lock_counts(&self, all: &LockCounts) -> LockCounts {
-        all.since(&self.base_locks.lock())
-    }
-
-    pub fn reset(&self, locks: LockCounts) {
+    pub fn reset(&self) {
         *self.base.lock() = self.total();
-        *self.base_locks.lock() = locks;
         *self.base_commands.lock() = self.all_commands();
         *self.base_codes.lock() = self.codes.lock().clone();
     }
@@ -312,11 +302,10 @@ mod tests {
         stats.shard(ShardId(1)).unwrap().commands.add(4);
         assert_eq!(stats.sum().commands, 7);
         stats.count_error(b"ERR");
-        stats.reset(LockCounts { grants: 2, ..LockCounts::default() });
+        stats.reset();
         stats.shard(ShardId(1)).unwrap().commands.add(1);
         assert_eq!(stats.sum().commands, 1);
         assert!(stats.errors().is_empty());
-        assert_eq!(stats.lock_counts(&LockCounts { grants: 5, ..LockCounts::default() }).grants, 3);
         assert!(stats.shard(ShardId(2)).is_none());
     }
 
