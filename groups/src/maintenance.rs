@@ -104,6 +104,12 @@ impl Groups {
         Ok((leader.client.slots().map_or(0, SlotRange::len), self.env.describe(leader, request).await?))
     }
 
+    /// Returns the answer of the root group's leader, unless it takes longer than a failover timeout.
+    pub async fn describe_root(&self, request: String, executor: &dyn Executor) -> Option<String> {
+        let call = self.call::<(u16, String)>(executor, GroupId::ROOT, Call::Describe(request));
+        Some(crate::timeout(executor, self.config.raft.failover, call).await?.ok()?.1)
+    }
+
     /// Returns the answers of the data groups, and the number of slots without one. It waits for a
     /// leadership transfer, but not for a failover.
     pub async fn describe_all(&self, request: &str, executor: &dyn Executor) -> (Vec<String>, u16) {

@@ -42,6 +42,8 @@ pub const COMMANDS: &[Command] = &[Command::new("migrate", -6, CommandGroup::Gen
     .differs("Not allowed in `MULTI` or in scripts. Other clients are served during the transfer. A key that they change is sent again, and after three attempts they have to wait for the transfer. A key that they delete is deleted on the target, too.")
     .summary("Moves keys to another server.")];
 
+/// Precedes an error reply of the target.
+pub const TARGET_ERROR: &[u8] = b"ERR Target instance replied with error: ";
 /// Maximum number of attempts to send keys that other clients keep changing.
 const ATTEMPTS_MAX: usize = 16;
 /// After this many attempts other clients are blocked, as for a script that keeps conflicting.
@@ -76,7 +78,7 @@ fn single_key(request: Request<'_>) -> Option<Range<usize>> {
     parse_options(request).ok().map(|options| if options.keys == SINGLE_KEY { options.keys } else { 0..0 })
 }
 
-fn listed_keys(request: Request<'_>) -> Option<Range<usize>> {
+pub fn listed_keys(request: Request<'_>) -> Option<Range<usize>> {
     parse_options(request).ok().map(|options| if options.keys == SINGLE_KEY { 0..0 } else { options.keys })
 }
 
@@ -279,9 +281,7 @@ impl TargetConnection {
     /// The inner error is an error reply of the target.
     fn read_reply(&mut self) -> Result<Result<Value, CommandError>, CommandError> {
         match self.0.read_reply() {
-            Ok(Value::Error(text)) => {
-                Ok(Err(CommandError::bytes([b"ERR Target instance replied with error: ", &text[..]].concat())))
-            }
+            Ok(Value::Error(text)) => Ok(Err(CommandError::bytes([TARGET_ERROR, &text[..]].concat()))),
             Ok(value) => Ok(Ok(value)),
             Err(Error::Io(error)) => Err(io_error("reading")(error)),
             Err(Error::Closed) => Err(io_error("reading")(io::ErrorKind::UnexpectedEof.into())),

@@ -11,7 +11,6 @@ use corering_engine::runtime::LocalFuture;
 use corering_exec::attempt::{AttemptResult, ScriptAttempt};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::receipts::storable;
-use corering_exec::services::Audience;
 use corering_lua as script;
 use corering_lua::{
     HostRequest, HostResponse, Script, ScriptError, ScriptInput, ScriptStatus, Sha, SourceKind, VmConfig, shebang,
@@ -449,9 +448,11 @@ async fn call_command(
         cache_rules::check_space(session, [(entry, request)])?;
         *checks_space = !entry.command.flags.has(Flags::WRITE);
     }
-    if let "publish" | "spublish" = entry.command.name {
-        let audience = if entry.command.name == "publish" { Audience::All } else { Audience::Shard };
-        let receivers = attempt.publish(session.ctx(), audience, request.arg(1), request.arg(2));
+    if let Some(audience) = spanning::receivers::audience_of(entry) {
+        let mut receivers = attempt.publish(session.ctx(), audience, request.arg(1), request.arg(2));
+        if session.shared().group.is_some() {
+            receivers = Box::pin(scheduler.receivers.count(session, audience, request.arg(1))).await;
+        }
         return Ok(AttemptResult::Done(Value::Integer(receivers as i64)));
     }
     if let Some(spanning) = &mut scheduler.spanning

@@ -29,6 +29,7 @@ pub struct ScriptScheduler {
     pub wrote: bool,
     /// In a cluster with several groups: the current attempt's part in the other groups.
     pub spanning: Option<super::spanning::Spanning>,
+    pub receivers: super::spanning::receivers::Receivers,
     /// The name of the running function, and the request that called it.
     pub function: Option<(Vec<u8>, OwnedRequest)>,
     /// Set once the script has outlasted one time slice or runs exclusively.
@@ -44,6 +45,7 @@ impl ScriptScheduler {
             conflicts: 0,
             wrote: false,
             spanning: None,
+            receivers: Default::default(),
             function: None,
             run: None,
         }

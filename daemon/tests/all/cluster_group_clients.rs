@@ -412,3 +412,14 @@ fn statistics_cover_all_groups_since_their_reset() {
         assert!(info.contains(line), "{line}\n{info}");
     }
 }
+
+#[test]
+fn migrate_moves_the_keys_of_all_groups_that_the_target_accepts() {
+    let ((_cluster, port), target) = (on_grown_node(), crate::common::Server::standalone(&[]));
+    let (mut from, mut to) = (connect(port, &["MSET a 1 b 2 c 3"]), connect(target.port, &["SET a old"]));
+    let command = format!("MIGRATE 127.0.0.1 {}  0 60000 KEYS a b c d", target.port);
+    let mut migrate = || text(&from.call(&Vec::from_iter(command.split(' '))));
+    assert!(migrate().contains("BUSYKEY"));
+    expect(&mut to, "MGET a b c => old 2 3\nDEL a => 1");
+    assert_eq!([migrate(), migrate()], ["OK", "NOKEY"]);
+}

@@ -221,6 +221,13 @@ fn commands_scripts_and_transactions_are_atomic_over_groups() {
         client.cmd(push);
         assert_eq!(text(&other.reply().unwrap()), "c y");
     }
+    other.cmd("SUBSCRIBE news");
+    for key in ["a", "b", "c", "d"] {
+        let script = "return{redis.call('publish','news',1),redis.call('spublish','news',1)}";
+        expect(&mut client, &format!("EVAL {script} 1 {key} => 1 0\nMULTI => OK\nDEL {{{key}}}none => QUEUED"));
+        expect(&mut client, "PUBLISH news 1 => QUEUED\nPUBLISH other 1 => QUEUED\nEXEC => 0 1 0");
+        assert_eq!([(); 2].map(|()| text(&other.reply().unwrap())), ["message news 1"; 2]);
+    }
     client.cmd("SESSION.OPEN TTL 600000");
     let token = text(&client.cmd("LOCK.ACQUIRE c").as_array().unwrap()[0]);
     let [first, second] = [(); 2].map(|()| client.text("TX.BEGIN"));

@@ -10,6 +10,7 @@ pub mod library;
 pub mod participant;
 mod parts;
 mod pieces;
+pub mod receivers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

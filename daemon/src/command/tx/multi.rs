@@ -20,6 +20,7 @@ use crate::command::admit::{Origin, admit};
 use crate::command::reach::Reach;
 use crate::command::services::{is_all_or_nothing, is_barrier};
 use crate::command::spanning;
+use crate::command::spanning::receivers::{Receivers, audience_of};
 use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::command::table::{self, CommandEntry};
 use crate::command::{cache_rules, run, script, script_scheduler};
@@ -239,12 +240,16 @@ async fn reply_exec(
     };
     session.reply().array(queue.requests.len());
     let (mut results, mut is_skipped) = (results.into_iter(), false);
+    let mut receivers = Receivers::default();
     for (entry, request) in queued_commands(queue) {
         let result = is_in_atomic_op(entry).then(|| results.next()).flatten();
         is_skipped |= result.as_ref().is_some_and(ExecResult::is_zero) && is_barrier(entry, request);
         let outcome = match result {
             None if is_skipped => Response::Null.write(&mut session.reply()),
             None => match admit(session, entry, request, Origin::Queued) {
+                Ok(()) if session.shared().group.is_some() => {
+                    Box::pin(run_in_data_group(session, entry, request, &mut receivers)).await
+                }
                 Ok(()) => run::run_on_connection(session, entry, request).await,
                 Err(error) => Err(error),
             },
@@ -257,6 +262,26 @@ async fn reply_exec(
         session.send_if_full().await?;
     }
     Ok(())
+}
+
+/// Runs a queued command that does not operate on keys.
+async fn run_in_data_group(
+    session: &mut Session,
+    entry: &CommandEntry,
+    request: Request<'_>,
+    receivers: &mut Receivers,
+) -> CommandResult {
+    let Some(audience) = audience_of(entry).filter(|_| !session.attempt.skips_messages) else {
+        return run::run_on_connection(session, entry, request).await;
+    };
+    let publish = async |session: &mut Session| {
+        // A receiver may unsubscribe as soon as it has the message.
+        let count = receivers.count(session, audience, request.arg(1)).await;
+        session.publish(audience, request.arg(1), request.arg(2));
+        session.reply().integer(count as i64);
+        Ok(())
+    };
+    run::record(session, entry, request, publish).await
 }
 
 /// Runs an EXEC that contains scripts. Its commands run one by one in a single attempt, like those

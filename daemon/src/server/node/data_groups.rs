@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use super::thread::NodeThreads;
 use crate::command::admin::group_info;
 use crate::command::spanning::blocking::Polls;
-use crate::command::spanning::library;
 use crate::command::spanning::participant::Commands;
+use crate::command::spanning::{library, receivers};
 use crate::connection::shared::Shared;
 
 /// A deposed leader's engine fails shortly before the loss of leadership is reported.
@@ -64,6 +64,9 @@ impl GroupService for DataGroups {
     }
 
     fn describe(&self, leader: &Leader, request: String) -> Pending<String> {
+        if leader.group.is_root() {
+            return Pending::ready(Ok(receivers::answer(&self.threads.shared.services, &request)));
+        }
         group_info::describe(self.serving.lock().get(&leader.group).cloned(), request)
     }
 
@@ -112,7 +115,7 @@ impl Host for GroupHost {
         false
     }
 
-    /// As in Redis Cluster, the subscribers at other nodes are not counted.
+    /// Commands ask the root group instead: see [`receivers`].
     fn receivers(&self, _: Audience, _: &[u8]) -> usize {
         0
     }

@@ -15,8 +15,9 @@ use corering_types::args::parse_cursor;
 
 use super::router::{NO_OWNER, Routing};
 use crate::command::lock::locks::LIST_DEFAULT;
+use crate::command::migrate::{TARGET_ERROR, listed_keys};
+use crate::command::reach::Reach;
 use crate::command::script::error_in;
-
 use crate::command::spec::Flags;
 use crate::command::table;
 use crate::connection::forwarding::batch::Batch;
@@ -74,6 +75,7 @@ impl Routing<'_> {
             "flushdb" | "flushall" | "cache.limit" => self.ask_all(request).await.map(|_| self.session.reply().ok())?,
             "randomkey" => self.random_key(request).await?,
             "watch" => self.watch(request).await?,
+            "migrate" => return self.migrate(request).await,
             "wait" | "waitaof" if !self.router.forwarders.all.is_empty() => {
                 let replies = self.ask_each(self.router.forwarders.all.keys().copied().collect(), request).await?;
                 // The counts have one digit, so the encodings are ordered like them.
@@ -269,19 +271,48 @@ impl Routing<'_> {
         }
     }
 
-    /// Each group adds its keys to the connection's context.
-    async fn watch(&mut self, request: Request<'_>) -> CommandResult {
-        let mut keys = Vec::from_iter(request.skip(1).iter());
+    /// Sends each group the request with its share of the keys, which start at `first_key`.
+    async fn ask_owners(
+        &mut self,
+        request: Request<'_>,
+        first_key: usize,
+        mut on_reply: impl FnMut(Result<Answer, CommandError>) -> CommandResult,
+    ) -> CommandResult {
+        let mut keys = Vec::from_iter(request.skip(first_key).iter());
         while let Some(first) = keys.first() {
             let slots = self.range_of(slot_of(first)).await?;
             let (own, others): (Vec<&[u8]>, _) = keys.iter().partition(|key| slots.contains(slot_of(key)));
-            let args = Vec::from_iter([request.arg(0)].into_iter().chain(own).map(<[u8]>::to_vec));
-            match self.try_ask(GroupId::of(slots), OwnedRequest::from_args(&args).request()).await? {
-                Some(_) => keys = others,
+            let args = Vec::from_iter(request.iter().take(first_key).chain(own).map(<[u8]>::to_vec));
+            match self.try_ask(GroupId::of(slots), OwnedRequest::from_args(&args).request()).await.transpose() {
+                Some(reply) => keys = on_reply(reply).map(|()| others)?,
                 None => self.await_map().await?,
             }
         }
-        self.session.reply().ok();
         Ok(())
+    }
+
+    /// Each group adds its keys to the connection's context.
+    async fn watch(&mut self, request: Request<'_>) -> CommandResult {
+        self.ask_owners(request, 1, |reply| reply.map(drop)).await.map(|()| self.session.reply().ok())
+    }
+
+    /// Each group moves its keys. Returns false if they all have one slot.
+    async fn migrate(&mut self, request: Request<'_>) -> Result<bool, CommandError> {
+        let is_spread = matches!(Reach::of_request(request), Reach::Keys(span) if span.lowest < span.highest);
+        let Some(keys) = listed_keys(request).filter(|_| is_spread) else { return Ok(false) };
+        let (mut has_moved, mut refusal) = (false, None);
+        let on_reply = |reply: Result<Answer, CommandError>| {
+            match reply {
+                Ok((reply, _)) => has_moved |= reply == b"+OK\r\n",
+                // A key that the target refuses does not hold back the others.
+                Err(error) if error.as_bytes().starts_with(TARGET_ERROR) => _ = refusal.get_or_insert(error),
+                Err(error) => return Err(error),
+            }
+            Ok(())
+        };
+        self.ask_owners(request, keys.start, on_reply).await?;
+        refusal.map_or(Ok(()), Err)?;
+        self.session.reply().simple(if has_moved { "OK" } else { "NOKEY" });
+        Ok(true)
     }
 }
