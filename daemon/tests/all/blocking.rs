@@ -196,6 +196,15 @@ impl ScenarioRunner<'_> {
     }
 }
 
+/// With several groups, only a client that waits within one is served in the commit of the write.
+fn with_awaited_keys_in_one_group(server: &Server, scenario: &str) -> String {
+    let tag = |word: &str| match word.trim_end() {
+        "q" | "q1" | "q2" | "q3" | "q4" | "s" | "t" if server.is_grown() => format!("{{q}}{word}"),
+        _ => word.to_owned(),
+    };
+    scenario.split_inclusive(' ').map(tag).collect()
+}
+
 /// As in Redis 7.0. Later versions rerun the blocked command, which checks its keys in argument
 /// order.
 #[test]
@@ -224,6 +233,7 @@ fn replies_to_blocked_clients_match_redis() {
         if scenario.contains("XREADGROUP") && !redis.since("7.2", &scenario.replace('\n', ";")) {
             continue;
         }
+        let scenario = with_awaited_keys_in_one_group(&ours, &scenario);
         let expected = ScenarioRunner::play(&|| redis.client(), &scenario);
         assert_eq!(ScenarioRunner::play(&|| ours.client(), &scenario), expected, "{scenario}");
     }

@@ -108,7 +108,9 @@ fn maxmemory_bounds_the_databases_without_their_own_limit() {
     for list in 0..100 {
         client.integer(&format!("RPUSH list{list}{}", format!(" {}", "e".repeat(100)).repeat(200)));
     }
-    until("the size is at the limit", || (950_000..=1_000_000).contains(&info(&mut client, "maxmemory_used")));
+    // Each of four groups may stay below its share by a list.
+    let lowest = if server.is_grown() { 900_000 } else { 950_000 };
+    until("the size is at the limit", || (lowest..=1_000_000).contains(&info(&mut client, "maxmemory_used")));
     assert!(client.integer("DBSIZE") < 50 && info(&mut client, "evicted_keys") > 1000);
     server.leader().client().ok("CONFIG RESETSTAT");
     client.ok("SELECT 2");
@@ -177,7 +179,9 @@ fn a_write_that_is_larger_than_the_limit_fails_and_evicts_nothing() {
     fails(&mut client, &format!("EVAL return(redis.call('set','a',ARGV[1])) 0 {large}"), "OOM");
     assert_eq!(client.integer(&format!("EVAL return(#ARGV[1]) 0 {large}")), 100_000);
     assert_eq!((client.integer("DBSIZE"), client.integer("STRLEN k00000")), (50, 994));
-    client.ok(&format!("SET fits {}", &large[..90_000]));
+    // Each group has its share of the limit.
+    let groups = if server.is_grown() { 4 } else { 1 };
+    client.ok(&format!("SET fits {}", &large[..90_000 / groups]));
 }
 
 #[test]

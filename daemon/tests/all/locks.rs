@@ -170,7 +170,7 @@ fn a_bound_session_ends_with_its_connection_unless_it_is_taken_over() {
         std::thread::sleep(Duration::from_millis(600));
         assert_eq!(info_len(&mut other, command, "holders"), 1, "{command}");
         other.ok(&format!("SESSION.CLOSE {id} {secret}"));
-        assert_eq!(info_len(&mut other, command, "holders"), 0);
+        server.after_session_end("its lock is free", || info_len(&mut other, command, "holders") == 0);
     }
     // The session follows the connection that bound it last, on any shard's thread.
     for _ in 0..4 {
@@ -273,7 +273,7 @@ fn a_guard_refuses_a_stale_holder_whatever_it_writes() {
     let (stale, _) = acquire(&mut old, "l");
     old.ok(&format!("GUARD l {stale} SET k mine"));
     new.ok(&format!("SESSION.KILL {id}"));
-    let (fresh, _) = acquire(&mut new, "l");
+    let (fresh, _) = acquire(&mut new, if server.is_grown() { "l BLOCK" } else { "l" });
     let writes = [
         "SET k v",
         "SET k v NX",
@@ -524,7 +524,9 @@ fn info_and_list_commands_describe_locks_and_sessions() {
         let all = b.cmd("SESSION.LIST");
         let id = field(&all.as_array().unwrap()[0], "id").as_bytes().unwrap().to_vec();
         b.ok(&format!("SESSION.KILL {}", String::from_utf8(id).unwrap()));
-        assert_eq!(b.cmd("LOCK.INFO jobs:1"), Value::Null);
+        for command in ["LOCK.INFO jobs:1", "LOCK.INFO jobs:2"] {
+            server.after_session_end(command, || b.cmd(command) == Value::Null);
+        }
     }
 }
 
@@ -894,6 +896,11 @@ fn lock_scan_finds_all_locks_and_wait_times_are_measured() {
     for bad in ["LOCK.SCAN x", "LOCK.SCAN 0 COUNT 0", "LOCK.SCAN 0 MATCH"] {
         assert_eq!(error_code(&mut a, bad), "ERR", "{bad}");
     }
-    // An invalid cursor ends the scan and does no harm.
-    assert_eq!(a.cmd("LOCK.SCAN 18446744073709551615").as_array().unwrap()[0].as_bytes(), Some(b"0".as_slice()));
+    // An invalid cursor does no harm: the scan ends after one page of each group.
+    let mut cursor = u64::MAX.to_string();
+    for _ in 0..if server.is_grown() { 4 } else { 1 } {
+        cursor =
+            a.cmd(&format!("LOCK.SCAN {cursor}")).as_array().unwrap()[0].as_bytes().unwrap().escape_ascii().to_string();
+    }
+    assert_eq!(cursor, "0");
 }

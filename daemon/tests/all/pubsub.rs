@@ -4,6 +4,7 @@
 use std::io::Read;
 use std::time::{Duration, Instant};
 
+use corering_engine::slots::{SLOTS, slot_of};
 use corering_resp::Value;
 
 use crate::common::client::encode;
@@ -16,8 +17,8 @@ fn next(client: &mut Client, count: usize) -> Vec<String> {
 }
 
 /// Subscribes, runs `commands` on another connection, and returns what the subscriber receives
-/// before a final marker message.
-fn capture_messages(port: u16, protocol: u8, subscribe: &[&str], commands: &[&str]) -> Vec<String> {
+/// before a final marker message, which is sent once it has `awaited` replies and messages.
+fn capture_messages(port: u16, protocol: u8, subscribe: &[&str], commands: &[&str], awaited: usize) -> Vec<String> {
     let (mut subscriber, mut publisher) = (Client::connect(port), Client::connect(port));
     subscriber.cmd(&format!("HELLO {protocol}"));
     let mut all = Vec::new();
@@ -33,6 +34,7 @@ fn capture_messages(port: u16, protocol: u8, subscribe: &[&str], commands: &[&st
             None => drop(publisher.cmd(line)),
         }
     }
+    all.extend(next(&mut subscriber, awaited.saturating_sub(all.len())));
     // The server may notice the previous subscriber's disconnect only after a delay.
     until("the marker channel has one subscriber", || {
         publisher.call(&["PUBSUB", "NUMSUB", "the end"]).as_array().unwrap()[1] == Value::Integer(1)
@@ -47,10 +49,27 @@ fn capture_messages(port: u16, protocol: u8, subscribe: &[&str], commands: &[&st
     }
 }
 
+fn key_of_event(message: &str) -> Option<&str> {
+    let [.., channel, _, text, _] = Vec::from_iter(message.split("\\r\\n"))[..] else { return None };
+    if channel.starts_with("__keyevent@") {
+        Some(text)
+    } else {
+        Some(channel.strip_prefix("__keyspace@")?.split_once(':')?.1)
+    }
+}
+
 fn compare(redis: &Redis, server: &Server, protocols: &[u8], subscribe: &[&str], commands: &[&str]) {
     for &protocol in protocols {
-        let theirs = capture_messages(redis.port, protocol, subscribe, commands);
-        let ours = capture_messages(server.port, protocol, subscribe, commands);
+        let mut theirs = capture_messages(redis.port, protocol, subscribe, commands, 0);
+        // Keyspace events are in order only within each group.
+        let is_unordered = server.is_grown() && theirs.iter().any(|message| key_of_event(message).is_some());
+        let mut ours =
+            capture_messages(server.port, protocol, subscribe, commands, if is_unordered { theirs.len() } else { 0 });
+        if is_unordered {
+            for all in [&mut ours, &mut theirs] {
+                all.sort_by_key(|message| key_of_event(message).map(|key| slot_of(key.as_bytes()) / (SLOTS / 4)));
+            }
+        }
         assert!(theirs.len() > subscribe.len());
         let shared = ours.iter().zip(&theirs).take_while(|(ours, theirs)| ours == theirs).count();
         let from =
@@ -195,7 +214,8 @@ fn keyspace_events_match_redis() {
     // No events are published once the setting is off again.
     let mut client = server.client();
     assert_eq!(client.call(&["CONFIG", "SET", "notify-keyspace-events", ""]), Value::Simple(b"OK".to_vec()));
-    let messages = capture_messages(server.port, 2, &["PSUBSCRIBE __key*"], &["SET a 1 PX 10", "DEL a", "pause 200"]);
+    let messages =
+        capture_messages(server.port, 2, &["PSUBSCRIBE __key*"], &["SET a 1 PX 10", "DEL a", "pause 200"], 0);
     assert_eq!(messages.len(), 2, "{messages:?}");
 }
 
@@ -212,6 +232,7 @@ fn guarded_writes_and_conditional_deletes_are_events_too() {
         2,
         &["PSUBSCRIBE __key*"],
         &[&guarded, stale, "DELIFEQ k w", "DELIFEQ k v", "DELEX k IFEQ v"],
+        0,
     );
     let events: Vec<&str> = messages[2..].iter().map(|message| message.rsplit("\\r\\n").nth(1).unwrap()).collect();
     assert_eq!(events, ["set", "del"]);

@@ -354,10 +354,12 @@ fn only_the_final_writes_of_a_script_count_towards_the_batch_limit() {
     let pages = "local v = ('x'):rep(2^20) redis.call('RPUSH', KEYS[1], v) \
         for i = 1, 200 do redis.call('LSET', KEYS[1], 0, v .. i) end return redis.call('LLEN', KEYS[1])";
     assert_eq!(client.call(&["EVAL", pages, "1", "long"]), Value::Integer(1));
-    let too_much = "local v = ('x'):rep(2^20) for i = 1, 200 do redis.call('SET', 'key' .. i, v) end return 'done'";
-    let refused = error(&client.call(&["EVAL", too_much, "0"]));
+    let too_much = "local v = ('x'):rep(2^20) for i = 1, 200 do redis.call('SET', ARGV[1] .. i, v) end return 'done'";
+    // The limit applies in each group.
+    let key = if server.is_grown() { "{key}" } else { "key" };
+    let refused = error(&client.call(&["EVAL", too_much, "0", key]));
     assert!(refused.contains(&(128 << 20).to_string()), "{refused}");
-    assert_eq!(client.cmd("EXISTS key1 key100 key200"), Value::Integer(0));
+    assert_eq!(client.cmd(&format!("EXISTS {key}1 {key}100 {key}200")), Value::Integer(0));
 }
 
 #[test]

@@ -26,44 +26,47 @@ fn integer_pair(reply: Value) -> (i64, i64) {
 #[test]
 fn changes_are_pushed_in_order_in_resp2_and_resp3() {
     let server = Server::start(&["--shards", "2"]);
+    // Order and versions are those of one group.
+    let (k, other) = if server.is_grown() { ("{k}", "other{k}") } else { ("k:", "other") };
+    let len = k.len() + 1;
     for protocol in [2, 3] {
         let (mut watcher, mut writer) = (Client::connect(server.port), Client::connect(server.port));
         watcher.cmd(&format!("HELLO {protocol}"));
         let sign = if protocol == 3 { '>' } else { '*' };
-        let (one, from) = integer_pair(watcher.cmd("KEY.WATCH k: PREFIX"));
+        let (one, from) = integer_pair(watcher.cmd(&format!("KEY.WATCH {k} PREFIX")));
         assert!(one == 1 && from >= 0);
-        writer.ok("SET k:1 a");
-        writer.ok("SET other x");
-        writer.cmd("MSET {t}k: 1 k:2 b");
-        writer.cmd("DEL k:1");
+        writer.ok(&format!("SET {k}1 a"));
+        writer.ok(&format!("SET {other} x"));
+        writer.cmd(&format!("MSET {{t}}k: 1 {k}2 b"));
+        writer.cmd(&format!("DEL {k}1"));
         let put = next(&mut watcher);
         assert!(put.starts_with(&format!("{sign}4 $10 key-change :1 :")), "{put}");
-        assert!(put.contains("*1 *4 $3 put $3 k:1 $1 a :-1 "), "{put}");
-        assert!(next(&mut watcher).contains("$3 put $3 k:2 $1 b "));
-        assert!(next(&mut watcher).contains("*2 $3 del $3 k:1 "));
+        assert!(put.contains(&format!("*1 *4 $3 put ${len} {k}1 $1 a :-1 ")), "{put}");
+        assert!(next(&mut watcher).contains(&format!("$3 put ${len} {k}2 $1 b ")));
+        assert!(next(&mut watcher).contains(&format!("*2 $3 del ${len} {k}1 ")));
         let version = nth_integer(&put, 1);
         // The progress reply follows the changes that it covers, and advances even if no watched
         // key changes.
         let seen = watcher.integer("KEY.PROGRESS 1");
         assert!(seen > version);
-        writer.ok("SET other y");
+        writer.ok(&format!("SET {other} y"));
         until("progress", || watcher.integer("KEY.PROGRESS 1") > seen);
         // Replay from an earlier version.
-        let (two, again) = integer_pair(watcher.cmd(&format!("KEY.WATCH k:2 FROM {version}")));
+        let (two, again) = integer_pair(watcher.cmd(&format!("KEY.WATCH {k}2 FROM {version}")));
         assert_eq!((two, again), (2, version));
         assert!(next(&mut watcher).contains(":2 :"));
         if protocol == 2 {
-            assert!(watcher.text("GET k:1").contains("Can't execute 'get'"));
+            assert!(watcher.text(&format!("GET {k}1")).contains("Can't execute 'get'"));
             assert_eq!(call_as_text(&mut watcher, "PING"), "*2 $4 pong $0  ");
         } else {
-            assert_eq!(watcher.cmd("GET k:2"), Value::Bulk(b"b".to_vec()));
+            assert_eq!(watcher.cmd(&format!("GET {k}2")), Value::Bulk(b"b".to_vec()));
         }
         assert_eq!(watcher.integer("KEY.UNWATCH 2"), 1);
         assert_eq!(watcher.integer("KEY.UNWATCH"), 1);
         assert_eq!(watcher.integer("KEY.UNWATCH 1"), 0);
         assert!(watcher.text("KEY.PROGRESS 1").contains("no such watch"));
-        writer.ok("SET k:3 c");
-        assert_eq!(watcher.text("GET k:2"), "b");
+        writer.ok(&format!("SET {k}3 c"));
+        assert_eq!(watcher.text(&format!("GET {k}2")), "b");
         writer.cmd("FLUSHALL");
     }
 }
@@ -151,7 +154,7 @@ fn ephemeral_keys_end_with_their_session_and_sequential_keys_increase() {
     watcher.cmd("KEY.WATCH e");
     client.ok(&format!("SESSION.CLOSE {id} {secret}"));
     for key in keys.iter().map(String::as_str).chain(["e", "changed", "theirs"]) {
-        assert_eq!(other.cmd(&format!("GET {key}")), Value::Null, "{key}");
+        server.after_session_end(key, || other.cmd(&format!("GET {key}")) == Value::Null);
     }
     assert_eq!(other.text("GET ordinary"), "2");
     assert_eq!(other.integer("DBSIZE"), 2);
@@ -186,7 +189,9 @@ fn a_watch_resumes_after_a_crash() {
         client.ok(&format!("SET k {n}"));
     }
     server.kill();
-    let again = Server::start_in(server.dir(), &["--shards", "2"]);
+    // A restarted node soon has its old log in tables, and then retains it only as history.
+    let history: &[&str] = if server.is_node() { &["--history-bytes", "64mb"] } else { &[] };
+    let again = Server::start_in(server.dir(), &[&["--shards", "2"], history].concat());
     let mut client = Client::connect(again.port);
     client.cmd("HELLO 3");
     let (_, begun) = integer_pair(client.cmd(&format!("KEY.WATCH k FROM {from}")));

@@ -180,6 +180,20 @@ impl Server {
         self.leader().port != self.port
     }
 
+    pub fn is_node(&self) -> bool {
+        self.cluster.is_some()
+    }
+
+    pub fn is_grown(&self) -> bool {
+        self.dir.join("groups/00000").exists()
+    }
+
+    /// Asserts an effect of the end of a lock session. With several groups, it follows a moment later.
+    #[track_caller]
+    pub fn after_session_end(&self, what: &str, mut condition: impl FnMut() -> bool) {
+        if self.is_grown() { super::until(what, condition) } else { assert!(condition(), "{what}") }
+    }
+
     pub fn pid(&self) -> u32 {
         self.child.as_ref().map_or(0, Child::id)
     }

@@ -155,6 +155,10 @@ fn tracking_reports_only_permitted_keys() {
     let mut user = log_in(&server, "~shop:* ~cart:* %W~log:* +get +@connection");
     user.ok("CLIENT TRACKING ON BCAST");
     admin.ok("MSET session:1 v log:1 v shop:1 v");
+    if server.is_grown() {
+        // These writes follow the resolves, and change nothing.
+        ["session:1", "log:1", "shop:1"].iter().for_each(|key| assert_eq!(admin.integer(&format!("SETNX {key} v")), 0));
+    }
     let received = pushes(&mut user).unwrap();
     assert!(
         received.contains("shop:1") && !received.contains("session:1") && !received.contains("log:1"),
@@ -167,5 +171,6 @@ fn tracking_reports_only_permitted_keys() {
     admin.ok("SET cart:1 v");
     // The client gets no more invalidations for the key, so the server invalidates its whole cache.
     let received = pushes(&mut user).unwrap() + &pushes(&mut user).unwrap();
-    assert_eq!(received, ">2\r\n$10\r\ninvalidate\r\n_\r\n");
+    let groups = if server.is_grown() { 5 } else { 1 };
+    assert!((1..=groups).any(|count| received == ">2\r\n$10\r\ninvalidate\r\n_\r\n".repeat(count)), "{received}");
 }

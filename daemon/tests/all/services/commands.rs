@@ -156,12 +156,16 @@ fn a_tcc_run_can_be_aborted_only_before_it_confirms() {
 
 #[test]
 fn every_kind_of_delete_refuses_a_refill_that_began_before() {
-    let (_server, client) = &mut start();
+    let (server, client) = &mut start();
     let in_transaction = format!("TX.DEL {} k", client.text("TX.BEGIN"));
     let in_script = "EVAL return(redis.call('del','k')) 0";
     for delete in
         ["DEL k", "UNLINK k j", "GETDEL k", "FLUSHDB", "SWAPDB 0 1", "CACHE.INVALIDATE k", in_script, &in_transaction]
     {
+        if delete.starts_with("SWAPDB") && server.is_grown() {
+            check(client, "SWAPDB 0 1 => ERR this request is not supported *");
+            continue;
+        }
         let token = show(at(&client.cmd("CACHE.GET k"), 2));
         check(client, &format!("CACHE.GET k BLOCK 1 => [busy nil nil]\n{delete} => *\nCACHE.FILL k {token} old => 0"));
     }
