@@ -202,7 +202,7 @@ fn with_awaited_keys_in_one_group(server: &Server, scenario: &str) -> String {
         "q" | "q1" | "q2" | "q3" | "q4" | "s" | "t" if server.is_grown() => format!("{{q}}{word}"),
         _ => word.to_owned(),
     };
-    scenario.split_inclusive(' ').map(tag).collect()
+    scenario.split_inclusive([' ', '\n']).map(tag).collect()
 }
 
 /// As in Redis 7.0. Later versions rerun the blocked command, which checks its keys in argument

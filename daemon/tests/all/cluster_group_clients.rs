@@ -209,14 +209,15 @@ fn tracking_blocking_locks_pauses_and_long_values_span_groups() {
 
 #[test]
 fn a_pipeline_gets_no_error_while_commits_over_groups_prepare_its_keys() {
-    let (_cluster, port) = on_grown_node();
+    let cluster = one_node();
+    grow(&cluster);
     for (rival, write) in [
         ("MSET a 1 b 1", "INCR b"),
         ("TX.SET # b 1", "INCR b"),
         ("TX.GET # b|TX.SET # a 1", "INCR b"),
         ("TX.CALL # MQ.SEND b x", "MQ.SEND b y"),
     ] {
-        check_pipelines(port, rival, write);
+        check_pipelines(cluster.port(0), rival, write);
     }
 }
 
@@ -341,16 +342,18 @@ fn check_values(port: u16) {
     );
 }
 
-fn on_grown_node() -> (Cluster, u16) {
+#[test]
+fn events_permissions_statistics_migration_and_limits_span_groups() {
     let cluster = one_node();
     grow(&cluster);
-    let port = cluster.port(0);
-    (cluster, port)
+    for check in [check_copies, check_revocation, check_statistics, check_migrate, check_options_and_limits] {
+        connect(cluster.port(0), &["FLUSHALL"]);
+        check(cluster.port(0));
+    }
 }
 
-#[test]
-fn commands_on_copies_write_and_report_as_they_do_within_a_group() {
-    let (_cluster, port) = on_grown_node();
+/// Commands on copies write and report as they do within a group.
+fn check_copies(port: u16) {
     // The same value replaces an ephemeral key, and aborts a transaction.
     let mut client = connect(port, &["SESSION.OPEN TTL 600000", "SET a 1", "KEY.PUT b 1", "WATCH b", "RENAME a b"]);
     expect(&mut client, "GET b => 1\nKEY.SESSION b => Null\nMULTI => OK\nEXEC => Null\nSADD c 1 => 1");
@@ -373,13 +376,12 @@ fn commands_on_copies_write_and_report_as_they_do_within_a_group() {
     }
 }
 
-#[test]
-fn other_groups_follow_the_options_and_limits_of_the_client() {
-    let (_cluster, port) = on_grown_node();
+/// Other groups follow the options and limits of the client.
+fn check_options_and_limits(port: u16) {
     let mut client = connect(port, &["HELLO 3", "CLIENT TRACKING ON BCAST NOLOOP"]);
     expect(&mut client, "MSET a 1 b 1 => OK\nINCR b => 2\nPING => PONG");
 
-    let mut client = connect(port, &["SESSION.OPEN TTL 600000", "SETRANGE c 700000 x", "SETRANGE d 700000 x"]);
+    let mut client = connect(port, &["SESSION.OPEN TTL 600000", &format!("MSET c {0} d {0}", "v".repeat(700_000))]);
     client.call(&["CONFIG", "SET", "client-output-buffer-limit", "normal 1mb 0 0"]);
     expect(&mut client, "MGET c d => ERR the reply would be longer…\nCONFIG SET maxmemory 100000 => OK");
     until("the groups are full", || ["SET {c}1 1", "SET {d}1 1"].iter().all(|write| client.cmd(write).is_error()));
@@ -388,9 +390,8 @@ fn other_groups_follow_the_options_and_limits_of_the_client() {
     expect(&mut client, &format!("EVAL redis.call('set','{{c}}1',1) 0 => OOM…\nGUARD c {token} DEL d => 1"));
 }
 
-#[test]
-fn a_wait_for_a_key_lock_ends_when_its_permission_is_revoked() {
-    let (_cluster, port) = on_grown_node();
+/// A wait for a key lock ends when its permission is revoked.
+fn check_revocation(port: u16) {
     let mut admin = connect(port, &["ACL SETUSER u on >word +@all ~a"]);
     let mut user = connect(port, &["AUTH u word"]);
     let [held, awaited] = [&mut admin, &mut user].map(|it| format!("TX.GETFORUPDATE {} a", it.text("TX.BEGIN")));
@@ -400,9 +401,8 @@ fn a_wait_for_a_key_lock_ends_when_its_permission_is_revoked() {
     assert_eq!(next(&mut user), "NOPERM No permissions to access a key");
 }
 
-#[test]
-fn statistics_cover_all_groups_since_their_reset() {
-    let (_cluster, port) = on_grown_node();
+/// Statistics cover all groups since their reset.
+fn check_statistics(port: u16) {
     let mut client = connect(port, &["SESSION.OPEN TTL 600000", "LOCK.ACQUIRE a", "MULTI", "GET a", "EXEC"]);
     for command in ["CONFIG RESETSTAT", "LOCK.ACQUIRE b", "MGET a b", "MULTI", "GET b", "STRLEN c", "EXEC"] {
         client.cmd(command);
@@ -413,9 +413,9 @@ fn statistics_cover_all_groups_since_their_reset() {
     }
 }
 
-#[test]
-fn migrate_moves_the_keys_of_all_groups_that_the_target_accepts() {
-    let ((_cluster, port), target) = (on_grown_node(), crate::common::Server::standalone(&[]));
+/// MIGRATE moves the keys of all groups that the target accepts.
+fn check_migrate(port: u16) {
+    let target = crate::common::Server::standalone(&[]);
     let (mut from, mut to) = (connect(port, &["MSET a 1 b 2 c 3"]), connect(target.port, &["SET a old"]));
     let command = format!("MIGRATE 127.0.0.1 {}  0 60000 KEYS a b c d", target.port);
     let mut migrate = || text(&from.call(&Vec::from_iter(command.split(' '))));

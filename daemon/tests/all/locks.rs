@@ -896,11 +896,13 @@ fn lock_scan_finds_all_locks_and_wait_times_are_measured() {
     for bad in ["LOCK.SCAN x", "LOCK.SCAN 0 COUNT 0", "LOCK.SCAN 0 MATCH"] {
         assert_eq!(error_code(&mut a, bad), "ERR", "{bad}");
     }
-    // An invalid cursor does no harm: the scan ends after one page of each group.
+    // An invalid cursor does no harm: it ends the scan, or with several groups restarts it.
     let mut cursor = u64::MAX.to_string();
-    for _ in 0..if server.is_grown() { 4 } else { 1 } {
-        cursor =
-            a.cmd(&format!("LOCK.SCAN {cursor}")).as_array().unwrap()[0].as_bytes().unwrap().escape_ascii().to_string();
-    }
-    assert_eq!(cursor, "0");
+    let pages_max = if server.is_grown() { names.len() } else { 1 };
+    let has_ended = (0..pages_max).any(|_| {
+        let page = a.cmd(&format!("LOCK.SCAN {cursor}"));
+        cursor = page.as_array().unwrap()[0].as_bytes().unwrap().escape_ascii().to_string();
+        cursor == "0"
+    });
+    assert!(has_ended, "{cursor}");
 }
