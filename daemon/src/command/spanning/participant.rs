@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use corering_engine::prepared::Prepare;
 use corering_engine::runtime::{Executor, LocalFuture};
-use corering_engine::{Error, Keyspace, Pending, SessionKey};
+use corering_engine::{Error, Expiry, Keys, Keyspace, Pending, SessionKey};
 use corering_exec::attempt::{AttemptResult, ScriptAttempt};
 use corering_exec::cell::Response;
 use corering_exec::context::CommandContext;
@@ -128,6 +128,11 @@ pub(super) async fn run_with_events(
             Ok(work) => work.prepare(ctx),
             Err(error) => return Ok(Response::Failed(error)),
         };
+    // The commit checks them again. A stale holder must learn that first, if its command fails too.
+    if let Some(guard) = command.guards.first() {
+        let options = ctx.write_options(Expiry::NEVER);
+        ctx.client.run_over(Keys::Of(&[&guard.name]), command.guards.clone(), options, |_| Ok(())).await?;
+    }
     command.destination = run::destination_of(entry, request);
     if let Some(events) = events {
         command.replace_events(events);
