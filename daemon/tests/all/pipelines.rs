@@ -69,6 +69,8 @@ fn pipelined_writes_share_commits_again_after_the_log_had_no_space() {
     const ROUNDS: usize = 20;
     const DEPTH: usize = 16;
     let server = Server::start(&["--shards", "2"]);
+    // A pipeline waits at each change of group.
+    let tag = if server.is_grown() { "{large}" } else { "" };
     std::thread::scope(|scope| {
         for writer in 0..WRITERS {
             let mut client = server.client();
@@ -78,7 +80,8 @@ fn pipelined_writes_share_commits_again_after_the_log_had_no_space() {
                         // Each needs a larger segment than the log has.
                         assert!(!client.call(&["SET", "large", &"v".repeat(1 << (20 + round))]).is_error());
                     }
-                    let pipeline = String::from_iter((0..DEPTH).map(|nth| format!("SET {writer}-{round}-{nth} v\r\n")));
+                    let pipeline =
+                        String::from_iter((0..DEPTH).map(|nth| format!("SET {tag}{writer}-{round}-{nth} v\r\n")));
                     client.send_raw(pipeline.as_bytes()).unwrap();
                     (0..DEPTH).for_each(|_| assert!(!client.reply().unwrap().is_error()));
                 }

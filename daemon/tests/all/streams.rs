@@ -153,7 +153,13 @@ fn generated_stream_commands_match_redis() {
             assert!(expected == got || has_times, "seed {seed}, {nth}: {command}\n{expected}\n{got}");
         }
         clients.iter_mut().for_each(|client| drop(client.cmd("RPUSH end-of-test x")));
-        let [expected, got] = subscribers.each_mut().map(events);
+        let [mut expected, mut got] = subscribers.each_mut().map(events);
+        if ours.is_grown() {
+            // The streams are in different groups, whose events have no common order.
+            for all in [&mut expected, &mut got] {
+                all.sort_by_cached_key(|event| event.rsplit("\\r\\n").nth(1).map(str::to_owned));
+            }
+        }
         for (nth, (expected, got)) in expected.iter().zip(&got).enumerate() {
             assert_eq!(got, expected, "seed {seed}, event {nth}");
         }

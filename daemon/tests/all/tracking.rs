@@ -240,6 +240,10 @@ fn race(server: &Server, options: &str) {
                             caching.read(keys);
                         }
                         end.wait();
+                        if server.is_grown() {
+                            // Participants invalidate at their resolve, for which a read waits.
+                            keys.iter().for_each(|key| drop(plain.cmd(&format!("GET {key}"))));
+                        }
                         // All earlier invalidations arrive before the reply to this PING.
                         caching.client.send(&["PING"]).unwrap();
                         caching.reply();
