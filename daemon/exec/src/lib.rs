@@ -28,7 +28,6 @@ pub mod exit;
 pub mod field_expiry;
 pub mod fields;
 pub mod flush;
-pub mod key_claims;
 pub mod key_counts;
 pub mod key_view;
 pub mod landmarks;
@@ -45,3 +44,10 @@ pub mod wait;
 pub mod watched;
 pub mod work;
 pub mod write_budget;
+
+use corering_engine::Keyspace;
+
+/// The keyspace of the server's own metadata. Clients cannot access it.
+pub const METADATA: Keyspace = Keyspace::OF_DAEMON[0];
+/// Holds values in the course of one command. It is empty afterwards.
+pub const SCRATCH: Keyspace = Keyspace::OF_DAEMON[1];

@@ -11,7 +11,6 @@ use corering_engine::runtime::LocalFuture;
 use corering_exec::attempt::{AttemptResult, ScriptAttempt};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::receipts::storable;
-use corering_exec::services::Audience;
 use corering_lua as script;
 use corering_lua::{
     HostRequest, HostResponse, Script, ScriptError, ScriptInput, ScriptStatus, Sha, SourceKind, VmConfig, shebang,
@@ -191,6 +190,7 @@ impl PreparedScript {
         let (selected, protocol) = (session.keyspace(), session.protocol());
         let mut response = HostResponse::Continue;
         let mut checks_space = self.when_full != WhenFull::Allow;
+        scheduler.spanning.iter_mut().for_each(|spanning| spanning.options.allows_oom = !checks_space);
         let result = loop {
             let script_request = match script.resume(response) {
                 ScriptStatus::Finished(Ok(reply)) => break AttemptResult::Done(reply),
@@ -226,6 +226,7 @@ impl PreparedScript {
         };
         // Dropping the script ends it if it has not finished.
         drop(script);
+        scheduler.spanning.iter_mut().for_each(|spanning| spanning.options.allows_oom = false);
         session.select(selected);
         session.swap_protocol(protocol);
         if let AttemptResult::Done(reply) = &result
@@ -447,16 +448,19 @@ async fn call_command(
         cache_rules::check_space(session, [(entry, request)])?;
         *checks_space = !entry.command.flags.has(Flags::WRITE);
     }
-    if let "publish" | "spublish" = entry.command.name {
-        let audience = if entry.command.name == "publish" { Audience::All } else { Audience::Shard };
-        let receivers = attempt.publish(session.ctx(), audience, request.arg(1), request.arg(2));
+    if let Some(audience) = spanning::receivers::audience_of(entry) {
+        let mut receivers = attempt.publish(session.ctx(), audience, request.arg(1), request.arg(2));
+        if session.shared().group.is_some() {
+            receivers = Box::pin(scheduler.receivers.count(session, audience, request.arg(1))).await;
+        }
         return Ok(AttemptResult::Done(Value::Integer(receivers as i64)));
     }
     if let Some(spanning) = &mut scheduler.spanning
         && spanning.takes(entry, request)
     {
         let ctx = corering_exec::context::CommandContext { is_script: true, ..session.ctx().clone() };
-        let response = Box::pin(spanning.run(&ctx, attempt, request)).await;
+        let run = async |_: &mut Session| spanning.run(&ctx, attempt, request).await;
+        let response = Box::pin(run::record(session, entry, request, run)).await;
         scheduler.wrote |= entry.command.flags.has(Flags::WRITE);
         return Ok(response.map_or_else(AttemptResult::Failed, corering_exec::attempt::value_of));
     }

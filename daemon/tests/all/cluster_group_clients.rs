@@ -201,29 +201,45 @@ fn watches_at_every_node_go_on_through_growth_and_the_loss_of_a_node() {
 fn tracking_blocking_locks_pauses_and_long_values_span_groups() {
     let cluster = one_node();
     grow(&cluster);
-    for check in
-        [check_pipelines, check_watch_ends, check_tracking, check_blocking, check_deadlock, check_pause, check_values]
-    {
+    for check in [check_watch_ends, check_tracking, check_blocking, check_deadlock, check_pause, check_values] {
         connect(cluster.port(0), &["FLUSHALL"]);
         check(cluster.port(0));
     }
 }
 
-/// Commits over groups keep preparing a key of the pipeline.
-fn check_pipelines(port: u16) {
+#[test]
+fn a_pipeline_gets_no_error_while_commits_over_groups_prepare_its_keys() {
+    let cluster = one_node();
+    grow(&cluster);
+    for (rival, write) in [
+        ("MSET a 1 b 1", "INCR b"),
+        ("TX.SET # b 1", "INCR b"),
+        ("TX.GET # b|TX.SET # a 1", "INCR b"),
+        ("TX.CALL # MQ.SEND b x", "MQ.SEND b y"),
+    ] {
+        check_pipelines(cluster.port(0), rival, write);
+    }
+}
+
+/// `rival` has the commands of a transaction whose id is `#`.
+fn check_pipelines(port: u16, rival: &str, write: &str) {
     let (mut client, is_over) = (connect(port, &["MSET a 1 {b}count 0"]), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let _stop = SetOnDrop(&is_over);
         scope.spawn(|| {
-            let mut other = connect(port, &[]);
-            while !is_over.load(Ordering::Relaxed) {
-                other.cmd("MSET a 1 b 1");
+            let (mut other, mut has_committed) = (connect(port, &[]), false);
+            while !is_over.load(Ordering::Relaxed) || !has_committed {
+                let commands = format!("{rival}|TX.COMMIT #").replace('#', &other.text("TX.BEGIN"));
+                match commands.split('|').map(|command| other.cmd(command)).find(Value::is_error) {
+                    Some(error) => assert!(text(&error).starts_with("CONFLICT"), "{}", text(&error)),
+                    None => has_committed = true,
+                }
             }
         });
         for count in 1..=150 {
-            client.send_raw(b"INCR b\r\nINCR {b}count\r\n").unwrap();
+            client.send_raw(format!("{write}\r\nINCR {{b}}count\r\n").as_bytes()).unwrap();
             let replies = [next(&mut client), next(&mut client)];
-            assert!(replies[0].parse::<u32>().is_ok() && replies[1] == count.to_string(), "{replies:?}");
+            assert!(replies[0].parse::<u64>().is_ok() && replies[1] == count.to_string(), "{rival}: {replies:?}");
             std::thread::sleep(Duration::from_micros(count * 20));
         }
     });
@@ -256,7 +272,11 @@ fn check_tracking(port: u16) {
     expect(&mut writer, "MSET a 1 b 1 c 1 d 1 => OK");
     assert_eq!(next(&mut target), "message __redis__:invalidate d");
     for (client, commands, keys) in &mut cases {
-        assert_eq!(messages(client).join(" ").replace("invalidate ", ""), *keys, "{commands:?}");
+        // The participants send theirs after the writer has its reply.
+        let mut received = Vec::from_iter(keys.split_whitespace().map(|_| next(client)));
+        received.extend(messages(client));
+        received.sort();
+        assert_eq!(received.join(" ").replace("invalidate ", ""), *keys, "{commands:?}");
     }
 }
 
@@ -320,4 +340,86 @@ fn check_values(port: u16) {
         DBSIZE => QUEUED
         EXEC => ERR this request is not supported in a cluster with several groups: 'dbsize' goes from…",
     );
+}
+
+#[test]
+fn events_permissions_statistics_migration_and_limits_span_groups() {
+    let cluster = one_node();
+    grow(&cluster);
+    for check in [check_copies, check_revocation, check_statistics, check_migrate, check_options_and_limits] {
+        connect(cluster.port(0), &["FLUSHALL"]);
+        check(cluster.port(0));
+    }
+}
+
+/// Commands on copies write and report as they do within a group.
+fn check_copies(port: u16) {
+    // The same value replaces an ephemeral key, and aborts a transaction.
+    let mut client = connect(port, &["SESSION.OPEN TTL 600000", "SET a 1", "KEY.PUT b 1", "WATCH b", "RENAME a b"]);
+    expect(&mut client, "GET b => 1\nKEY.SESSION b => Null\nMULTI => OK\nEXEC => Null\nSADD c 1 => 1");
+    client.ok("CONFIG SET notify-keyspace-events KA");
+    let mut subscriber = connect(port, &["PSUBSCRIBE __keyspace@0__:*"]);
+    for (command, expected) in [
+        ("RENAME b a", &["a rename_to", "b rename_from"][..]),
+        ("RENAMENX a c", &[]),
+        ("COPY a b", &["b copy_to"]),
+        ("SUNIONSTORE d c", &["d sunionstore"]),
+        ("SUNIONSTORE d c", &["d sunionstore"]),
+        ("SDIFFSTORE d c c", &["d del"]),
+        ("SORT c STORE a", &["a sortstore"]),
+    ] {
+        client.cmd(command);
+        let mut events =
+            Vec::from_iter(expected.iter().map(|_| next(&mut subscriber).rsplit(':').next().unwrap().to_owned()));
+        events.sort();
+        assert_eq!(events, expected, "{command}");
+    }
+}
+
+/// Other groups follow the options and limits of the client.
+fn check_options_and_limits(port: u16) {
+    let mut client = connect(port, &["HELLO 3", "CLIENT TRACKING ON BCAST NOLOOP"]);
+    expect(&mut client, "MSET a 1 b 1 => OK\nINCR b => 2\nPING => PONG");
+
+    let mut client = connect(port, &["SESSION.OPEN TTL 600000", &format!("MSET c {0} d {0}", "v".repeat(700_000))]);
+    client.call(&["CONFIG", "SET", "client-output-buffer-limit", "normal 1mb 0 0"]);
+    expect(&mut client, "MGET c d => ERR the reply would be longer…\nCONFIG SET maxmemory 100000 => OK");
+    until("the groups are full", || ["SET {c}1 1", "SET {d}1 1"].iter().all(|write| client.cmd(write).is_error()));
+    assert_eq!(text(&client.call(&["EVAL", "#!lua flags=allow-oom\nreturn redis.call('set', '{c}1', 1)", "0"])), "OK");
+    let token = text(&client.cmd("LOCK.ACQUIRE c").as_array().unwrap()[0]);
+    expect(&mut client, &format!("EVAL redis.call('set','{{c}}1',1) 0 => OOM…\nGUARD c {token} DEL d => 1"));
+}
+
+/// A wait for a key lock ends when its permission is revoked.
+fn check_revocation(port: u16) {
+    let mut admin = connect(port, &["ACL SETUSER u on >word +@all ~a"]);
+    let mut user = connect(port, &["AUTH u word"]);
+    let [held, awaited] = [&mut admin, &mut user].map(|it| format!("TX.GETFORUPDATE {} a", it.text("TX.BEGIN")));
+    admin.cmd(&held);
+    block(&mut user, &awaited);
+    admin.ok("ACL SETUSER u resetkeys");
+    assert_eq!(next(&mut user), "NOPERM No permissions to access a key");
+}
+
+/// Statistics cover all groups since their reset.
+fn check_statistics(port: u16) {
+    let mut client = connect(port, &["SESSION.OPEN TTL 600000", "LOCK.ACQUIRE a", "MULTI", "GET a", "EXEC"]);
+    for command in ["CONFIG RESETSTAT", "LOCK.ACQUIRE b", "MGET a b", "MULTI", "GET b", "STRLEN c", "EXEC"] {
+        client.cmd(command);
+    }
+    let info = client.text("INFO locks transactions commandstats");
+    for line in ["lock_grants:1\r", "exec_committed:1\r", "cmdstat_mget:calls=1,", "cmdstat_strlen:calls="] {
+        assert!(info.contains(line), "{line}\n{info}");
+    }
+}
+
+/// MIGRATE moves the keys of all groups that the target accepts.
+fn check_migrate(port: u16) {
+    let target = crate::common::Server::standalone(&[]);
+    let (mut from, mut to) = (connect(port, &["MSET a 1 b 2 c 3"]), connect(target.port, &["SET a old"]));
+    let command = format!("MIGRATE 127.0.0.1 {}  0 60000 KEYS a b c d", target.port);
+    let mut migrate = || text(&from.call(&Vec::from_iter(command.split(' '))));
+    assert!(migrate().contains("BUSYKEY"));
+    expect(&mut to, "MGET a b c => old 2 3\nDEL a => 1");
+    assert_eq!([migrate(), migrate()], ["OK", "NOKEY"]);
 }

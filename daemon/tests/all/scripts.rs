@@ -354,10 +354,12 @@ fn only_the_final_writes_of_a_script_count_towards_the_batch_limit() {
     let pages = "local v = ('x'):rep(2^20) redis.call('RPUSH', KEYS[1], v) \
         for i = 1, 200 do redis.call('LSET', KEYS[1], 0, v .. i) end return redis.call('LLEN', KEYS[1])";
     assert_eq!(client.call(&["EVAL", pages, "1", "long"]), Value::Integer(1));
-    let too_much = "local v = ('x'):rep(2^20) for i = 1, 200 do redis.call('SET', 'key' .. i, v) end return 'done'";
-    let refused = error(&client.call(&["EVAL", too_much, "0"]));
+    let too_much = "local v = ('x'):rep(2^20) for i = 1, 200 do redis.call('SET', ARGV[1] .. i, v) end return 'done'";
+    // The limit applies in each group.
+    let key = if server.is_grown() { "{key}" } else { "key" };
+    let refused = error(&client.call(&["EVAL", too_much, "0", key]));
     assert!(refused.contains(&(128 << 20).to_string()), "{refused}");
-    assert_eq!(client.cmd("EXISTS key1 key100 key200"), Value::Integer(0));
+    assert_eq!(client.cmd(&format!("EXISTS {key}1 {key}100 {key}200")), Value::Integer(0));
 }
 
 #[test]
@@ -422,4 +424,21 @@ fn a_shutdown_lets_short_scripts_finish() {
         }
         assert!(server.stop().success());
     });
+}
+
+#[test]
+fn a_script_does_not_overwrite_a_new_key_in_the_database_that_it_moves_or_copies_to() {
+    let server = Server::start(&["--shards", "2"]);
+    let (mut client, mut other) = (server.client(), server.client());
+    other.ok("SELECT 1");
+    let script = "local done = redis.call(unpack(ARGV)) for i = 1, 2e6 do end return done";
+    for (round, command) in [&["MOVE", "k", "1"][..], &["COPY", "k", "k", "DB", "1"]].repeat(4).into_iter().enumerate()
+    {
+        other.integer("DEL k");
+        client.ok("SET k moved");
+        client.send(&[&["EVAL", script, "0"], command].concat()).unwrap();
+        std::thread::sleep(std::time::Duration::from_millis(round as u64));
+        let created = other.integer("SETNX k new");
+        assert_eq!(client.reply().unwrap(), Value::Integer(1 - created), "{command:?}");
+    }
 }

@@ -9,8 +9,9 @@ mod interactive;
 pub mod library;
 pub mod participant;
 mod parts;
+pub mod receivers;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +27,7 @@ use corering_exec::watched::WatchedKey;
 use corering_groups::{CallError, GroupId, SlotMap, Transaction};
 use corering_resp::Request;
 
-use self::participant::Message;
+use self::participant::{Message, PartOptions};
 use super::admin::pauses::wait_until_unpaused;
 use super::admit::{Origin, admit, may_forward};
 use super::reach::{CROSS_SLOT, Reach};
@@ -34,6 +35,7 @@ use super::script_scheduler::ScriptScheduler;
 use super::services::is_barrier;
 use super::spec::Flags;
 use super::table::{self, CommandEntry};
+use super::{permissions, run};
 use crate::connection::Session;
 
 /// After this many conflicts, an attempt first reserves its groups.
@@ -73,6 +75,7 @@ pub struct Spanning {
     own: SlotRange,
     map: Arc<SlotMap>,
     writes: bool,
+    pub options: PartOptions,
 }
 
 impl Spanning {
@@ -81,11 +84,16 @@ impl Spanning {
         let groups = Arc::clone(cluster.groups());
         let leader = session.shared().group.clone().or_else(|| groups.root.leader()).ok_or(Error::Closed)?;
         let map = Arc::clone(&groups.slot_map());
+        let writer = session
+            .caching()
+            .filter(|it| it.tracker.mode.no_loop)
+            .map(|_| session.info().id.wrapping_sub(session.id_offset()));
         Ok(Spanning {
             txn: Transaction::new(groups, leader, Rc::clone(&session.thread().executor)),
             own,
             map,
             writes: false,
+            options: PartOptions { writer, ..PartOptions::default() },
         })
     }
 
@@ -111,7 +119,9 @@ impl Spanning {
             Some((self.slots_of(span.first).ok().filter(|slots| span.is_within(*slots))?, request))
         });
         let remote = Vec::from_iter(placed.filter(|(slots, _)| *slots != self.own));
-        let messages = remote.into_iter().map(|(slots, it)| (GroupId::of(slots), Message::command(session.ctx(), it)));
+        let messages = remote
+            .into_iter()
+            .map(|(slots, it)| (GroupId::of(slots), Message::command(session.ctx(), &self.options, it)));
         self.txn.run_ahead(messages).await.map_err(command_error)
     }
 
@@ -122,17 +132,17 @@ impl Spanning {
         attempt: &mut ScriptAttempt,
         watched: &[WatchedKey],
     ) -> Result<bool, CommandError> {
-        for key in watched {
+        let mut shares = BTreeMap::<GroupId, Vec<WatchedKey>>::new();
+        for key in watched.iter().cloned() {
             if session.client().owns(key.key()) {
-                session.ctx().add_watched(attempt, key.clone());
-                continue;
-            }
-            let group = self.map.group_of(key.key()).ok_or(UNAVAILABLE)?;
-            if self.txn.run(vec![(group, Message::watch(key))]).await.map_err(command_error)? != [[1]] {
-                return Ok(false);
+                session.ctx().add_watched(attempt, key);
+            } else {
+                shares.entry(self.map.group_of(key.key()).ok_or(UNAVAILABLE)?).or_default().push(key);
             }
         }
-        Ok(session.ctx().validate_attempt(attempt).await?)
+        let replies =
+            self.send(shares.into_iter().map(|(group, keys)| (group, Message::watch(keys))).collect()).await?;
+        Ok(replies.iter().all(|reply| reply == &[1]) && session.ctx().validate_attempt(attempt).await?)
     }
 
     async fn commit(
@@ -237,18 +247,31 @@ pub async fn run_request(session: &mut Session, request: Request<'_>) -> Command
     // It was made without the streams of other groups.
     session.attempt.effects.continuation = None;
     session.info().set_command(entry.index);
+    session.shard_stats().inspect(|stats| stats.commands.add(1));
     if session.shared().pauses.is_active()
         && !(wait_until_unpaused(session, entry, request).await && session.refresh_user())
     {
         return Ok(());
     }
-    admit(session, entry, request, Origin::Request)?;
-    let Some(handler) = entry.command.handler.key_handler() else {
-        return interactive::run(session, entry, request).await;
+    admit(session, entry, request, Origin::Request).inspect_err(|_| run::count_rejected(session, request))?;
+    let may_block = permissions::begin_wait(session, entry, request);
+    let outcome = match entry.command.handler.key_handler() {
+        Some(_) => {
+            run::record(session, entry, request, async |session| run_on_keys(session, entry, request).await).await
+        }
+        None => interactive::run(session, entry, request).await,
     };
+    if may_block {
+        permissions::end_wait(session, entry, request)?;
+    }
+    outcome
+}
+
+async fn run_on_keys(session: &mut Session, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
+    let handler = entry.command.handler.key_handler().ok_or(CROSS_SLOT)?;
     // Checks the arguments.
     if let Some(wait) = blocking::Wait::of(handler(session.ctx(), request)?) {
-        return Box::pin(blocking::run(session, entry, request, wait)).await;
+        return Box::pin(blocking::run(session, request, wait)).await;
     }
     let body = async |session: &mut Session, attempt: &mut ScriptAttempt, scheduler: &mut ScriptScheduler| {
         let spanning = scheduler.spanning.as_mut().expect("`commit` has set it");

@@ -4,6 +4,8 @@
 //! the check of the watched keys. Commands that do not operate on keys run after it and reply in
 //! their queued positions, so a PUBLISH announces what has already happened.
 
+use std::sync::atomic::Ordering;
+
 use corering_engine::Keyspace;
 use corering_engine::runtime::LocalFuture;
 use corering_exec::attempt::{AttemptResult, ScriptAttempt};
@@ -18,6 +20,7 @@ use crate::command::admit::{Origin, admit};
 use crate::command::reach::Reach;
 use crate::command::services::{is_all_or_nothing, is_barrier};
 use crate::command::spanning;
+use crate::command::spanning::receivers::{Receivers, audience_of};
 use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::command::table::{self, CommandEntry};
 use crate::command::{cache_rules, run, script, script_scheduler};
@@ -225,6 +228,11 @@ async fn reply_exec(
     if let Some(stats) = session.shard_stats() {
         if results.is_some() { stats.exec_committed.add(1) } else { stats.exec_watched.add(1) }
     }
+    if session.client().slots().is_some() {
+        let stats = &session.shared().engine_stats;
+        let count = if results.is_some() { &stats.exec_committed } else { &stats.exec_watched };
+        count.fetch_add(1, Ordering::Relaxed);
+    }
     let Some(results) = results else {
         session.select(selected);
         session.reply().null_array();
@@ -232,12 +240,16 @@ async fn reply_exec(
     };
     session.reply().array(queue.requests.len());
     let (mut results, mut is_skipped) = (results.into_iter(), false);
+    let mut receivers = Receivers::default();
     for (entry, request) in queued_commands(queue) {
         let result = is_in_atomic_op(entry).then(|| results.next()).flatten();
         is_skipped |= result.as_ref().is_some_and(ExecResult::is_zero) && is_barrier(entry, request);
         let outcome = match result {
             None if is_skipped => Response::Null.write(&mut session.reply()),
             None => match admit(session, entry, request, Origin::Queued) {
+                Ok(()) if session.shared().group.is_some() => {
+                    Box::pin(run_in_data_group(session, entry, request, &mut receivers)).await
+                }
                 Ok(()) => run::run_on_connection(session, entry, request).await,
                 Err(error) => Err(error),
             },
@@ -250,6 +262,26 @@ async fn reply_exec(
         session.send_if_full().await?;
     }
     Ok(())
+}
+
+/// Runs a queued command that does not operate on keys.
+async fn run_in_data_group(
+    session: &mut Session,
+    entry: &CommandEntry,
+    request: Request<'_>,
+    receivers: &mut Receivers,
+) -> CommandResult {
+    let Some(audience) = audience_of(entry).filter(|_| !session.attempt.skips_messages) else {
+        return run::run_on_connection(session, entry, request).await;
+    };
+    let publish = async |session: &mut Session| {
+        // A receiver may unsubscribe as soon as it has the message.
+        let count = receivers.count(session, audience, request.arg(1)).await;
+        session.publish(audience, request.arg(1), request.arg(2));
+        session.reply().integer(count as i64);
+        Ok(())
+    };
+    run::record(session, entry, request, publish).await
 }
 
 /// Runs an EXEC that contains scripts. Its commands run one by one in a single attempt, like those
@@ -357,7 +389,8 @@ async fn try_queued_command(
     if let Some(spanning) = &mut scheduler.spanning
         && spanning.takes(entry, request)
     {
-        let response = Box::pin(spanning.run(session.ctx(), attempt, request)).await;
+        let run = async |session: &mut Session| spanning.run(session.ctx(), attempt, request).await;
+        let response = Box::pin(run::record(session, entry, request, run)).await;
         return response.map(ExecResult::Replied).map_or_else(AttemptResult::Failed, AttemptResult::Done);
     }
     match run::prepare_command(session, entry, request).await {
