@@ -1,6 +1,6 @@
 //! Which node brings which share into a restored cluster. The node of the first share decides that.
 //!
-//! Guards: law 28. The decision is durable before any node joins or any data group runs, and is final.
+//! Guards: law 30. The decision is durable before any node joins or any data group runs, and is final.
 //! Crash leaves: no decision, and the waiting nodes repeat their offers; or the whole decision.
 
 use std::collections::BTreeMap;
