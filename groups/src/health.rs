@@ -11,6 +11,8 @@ use corering_engine::slots::SlotRange;
 use crate::{GroupId, GroupView, Groups, LocalReplica, View};
 
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
+/// A replica resumes writes at three spare log segments, and reports do not deduct its next flush.
+const SPARE_SEGMENTS_MIN: u64 = 6;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupHealth {
@@ -43,6 +45,13 @@ impl Groups {
     pub fn health(&self, view: &View, unreachable: &[NodeId]) -> Vec<GroupHealth> {
         let is_up = |node| self.is_reporting(view, node) && !unreachable.contains(&node);
         if self.is_grown() { assess_all(view, self.policy(view).replicas, &is_up) } else { Vec::new() }
+    }
+
+    /// The nodes whose replicas refuse writes for lack of space, or are about to.
+    pub fn full_nodes(&self, view: &View) -> Vec<NodeId> {
+        let needed = |replicas: usize| replicas as u64 * SPARE_SEGMENTS_MIN * self.config.raft.segment_bytes;
+        let full = view.nodes.iter().filter(|(_, (report, _))| report.spare_bytes < needed(report.replicas.len()));
+        full.map(|(node, _)| *node).filter(|node| self.is_reporting(view, *node)).collect()
     }
 }
 

@@ -199,11 +199,13 @@ fn a_node_that_has_just_died_is_removed_and_one_that_is_elected_while_it_stops_c
     let leader = cluster.leader();
     let [follower, dead] = [1, 2].map(|offset| (leader + offset) % 3);
     let mut client = Client::connect(cluster.port(leader));
+    let refusal = cluster.run(&["cluster", "remove", &dead.to_string()]).unwrap_err();
+    assert!(refusal.contains("add one first") && !status(&cluster).contains("drained"), "{refusal}");
     cluster.nodes[dead].take().unwrap().kill();
     until("the leader misses the node", || cluster.lag(dead).is_none());
     until("the node is removed", || {
         let reply = text(&client.cmd(&format!("CLUSTER REMOVE {dead}")));
-        assert!(!reply.contains("drain it first"), "{reply}");
+        assert!(!reply.contains("drain it first") && !reply.contains("add one first"), "{reply}");
         cluster.roles().len() == 2
     });
 
@@ -279,10 +281,12 @@ fn replicas_and_root_votes_follow_zones_and_leave_a_node_that_has_lost_its_disk(
     until("the move is measured", || {
         metric(&cluster, "groups_moving") * metric(&cluster, "groups_move_remaining_bytes") > 0.0
     });
+    await_status(&cluster, "1 of 1 groups have their quorum in a single zone");
     let progress = admin(&cluster, &["balance"]);
     assert!(progress.contains("node 3 has received") && started.elapsed().as_secs() >= 4, "{progress}");
     await_status(&cluster, "the setting replicas differs between nodes: node 3 has 5, and 3 applies");
     await_status(&cluster, " 1,2,3 ");
+    assert!(!status(&cluster).contains("single zone"));
     let learners = |cluster: &Cluster| Vec::from_iter(cluster.roles().iter().map(|role| role == "follows"));
     until("each zone has one root voter", || learners(&cluster).ends_with(&[false; 2]));
 
@@ -321,6 +325,7 @@ fn groups_on_a_full_disk_refuse_writes_and_splits_and_then_recover() {
     for step in [&["grow"][..], &["balance"], &["split", "0"]] {
         admin(&cluster, step);
     }
+    assert!(!status(&cluster).contains("is full"));
     let (mut client, mut stored) = (Client::connect(cluster.port(0)), 0);
     // A refusal may be temporary: a memtable flush frees log space.
     for _ in 0..30 {
@@ -331,6 +336,7 @@ fn groups_on_a_full_disk_refuse_writes_and_splits_and_then_recover() {
         std::thread::sleep(std::time::Duration::from_millis(200));
     }
     assert!(stored > 400 && metric(&cluster, "refuses_writes") > 0.0, "{stored}");
+    await_status(&cluster, "the disk of node 0 is full");
     assert!(cluster.run(&["cluster", "split", "0"]).unwrap_err().contains("node 0 has too little free space"));
     cluster.nodes[0].take().unwrap().kill();
     cluster.start(0, &["--groups-per-node", "4"]);

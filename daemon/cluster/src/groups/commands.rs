@@ -212,7 +212,8 @@ pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     }
     crate::drain::drain(node, name)?;
     let kept = format!(" No node can take its {count} replicas: do not stop another node until it is back.");
-    Ok(format!("Node {number} is drained and may be stopped.{}", if count > 0 { &kept } else { "" }))
+    let risk = status::zone_warning(&layout).map(|risk| format!(" Now {risk}.")).unwrap_or_default();
+    Ok(format!("Node {number} is drained and may be stopped.{}{risk}", if count > 0 { &kept } else { "" }))
 }
 
 /// A removed node can no longer talk to the others, so its replicas would be lost.
@@ -224,7 +225,15 @@ pub(crate) fn check_removal(node: &Node, member: &Member) -> Result<(), String> 
     // A node that has just died cannot be drained, although its last report still counts.
     let is_heard = node.group.last_heard().iter().any(|(id, silence)| *id == member.id && *silence < node.failover);
     if view.replica_count(leaving) > 0 && is_heard && node.groups.is_reporting(&view, leaving) {
-        return Err(format!("node {leaving} {HOLDS_REPLICAS}"));
+        let layout = node.groups.layout(&view);
+        let others = layout.nodes.iter().filter(|(other, it)| **other != leaving && it.state != NodeState::Leaving);
+        let voters = view.groups.values().map(|group| group.members.voters.len()).min().unwrap_or(0);
+        return Err(match others.count() < voters {
+            true => format!(
+                "no node can take the replicas of node {leaving}: add one first, or stop node {leaving} to remove it with its replicas"
+            ),
+            false => format!("node {leaving} {HOLDS_REPLICAS}"),
+        });
     }
     if !view.slot_map().is_complete() || view.groups.values().any(|group| group.members.voters.is_empty()) {
         return Err("some groups have not reported their members".to_owned());

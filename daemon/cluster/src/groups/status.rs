@@ -1,7 +1,10 @@
 //! The data groups in a cluster's status.
 
+use std::collections::BTreeSet;
+
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
+use corering_groups::placement::Layout;
 use corering_groups::report::{Order, Policy};
 use corering_groups::{GroupHealth, GroupId, Groups, View};
 
@@ -57,6 +60,13 @@ pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups) {
     };
     report.groups = health.iter().map(|group| describe_group(&view, &orders, group)).collect();
     report.warnings.extend(shortage.into_iter().chain(unequal_settings(&view, groups.policy(&view))));
+    report.warnings.extend(
+        groups
+            .full_nodes(&view)
+            .iter()
+            .map(|node| format!("the disk of node {node} is full or nearly so, which stops the writes of its groups")),
+    );
+    report.warnings.extend(zone_warning(&groups.layout(&view)));
     if let Some(weakest) = describe_weakest(&health) {
         if report.leader().is_none() {
             report.warnings.insert(0, weakest);
@@ -78,6 +88,14 @@ pub(crate) fn describe_weakest(health: &[GroupHealth]) -> Option<String> {
     let causes = if weakest.problems.is_empty() { String::new() } else { format!(": {}", weakest.problems.join("; ")) };
     let alike = health.iter().filter(|group| rank(group) == rank(&weakest)).count();
     Some(format!("group {} {state}{causes} ({alike} of {} groups)", GroupId::of(weakest.slots), health.len()))
+}
+
+/// Says so if the loss of one zone would stop a group, although the cluster has enough zones to avoid that.
+pub(crate) fn zone_warning(layout: &Layout) -> Option<String> {
+    let zones = BTreeSet::from_iter(layout.nodes.values().map(|node| &node.zone).filter(|zone| !zone.is_empty()));
+    let count = layout.groups.values().filter(|group| layout.zone_risk(&group.replicas) > 0).count();
+    (zones.len() >= 3 && layout.replicas_per_group >= 3 && count > 0)
+        .then(|| format!("{count} of {} groups have their quorum in a single zone", layout.groups.len()))
 }
 
 fn unequal_settings(view: &View, applied: Policy) -> Vec<String> {
