@@ -41,8 +41,9 @@ fn kind(frame: Option<&Frame<'_>>) -> &'static str {
     }
 }
 
-/// Counts over all nodes for one second, in which `work` runs. All periodic frames recur in that time.
-fn measure(cluster: &Rc<Cluster>, work: impl FnOnce()) -> Cost {
+/// Counts over all nodes for the whole seconds in which `work` runs, and returns their number. All
+/// periodic frames recur in a second.
+fn measure(cluster: &Rc<Cluster>, work: impl FnOnce()) -> (Cost, f64) {
     let writes = || {
         let counters = cluster.node_ids().map(|node| cluster.world.machine(node).counters());
         counters.map(|it| it.op(OpKind::Write) + it.op(OpKind::WriteDurable)).sum::<u64>() as f64
@@ -54,9 +55,11 @@ fn measure(cluster: &Rc<Cluster>, work: impl FnOnce()) -> Cost {
         false
     });
     work();
-    cluster.run_for(1000 * MS - Duration::from_nanos(cluster.world.now_ns() - start_ns));
+    let elapsed = Duration::from_nanos(cluster.world.now_ns() - start_ns);
+    let window = Duration::from_secs(elapsed.as_secs() + 1);
+    cluster.run_for(window - elapsed);
     cost.borrow_mut().insert(WRITES, writes() - writes_before);
-    cost.take()
+    (cost.take(), window.as_secs_f64())
 }
 
 /// Spreads puts, or commits over two groups with leaders on different nodes, over the groups.
@@ -93,11 +96,13 @@ fn costs(seed: u64, nodes: u16) -> BTreeMap<(usize, usize), Cost> {
         cluster.split_into(1);
         cluster.settle();
         cluster.run_for(FAILOVER);
-        let idle = measure(cluster, || ());
+        let (idle, _) = measure(cluster, || ());
         println!("{nodes} nodes, idle: {idle:.0?}");
         BTreeMap::from([(1, LOW), (1, HIGH), (2, LOW), (2, HIGH)].map(|(width, count)| {
-            let mut cost = measure(cluster, || cluster.block_on(async move |it| send_requests(it, width, count).await));
-            cost.iter_mut().for_each(|(name, sum)| *sum = (*sum - idle.get(name).unwrap_or(&0.0)) / count as f64);
+            let (mut cost, seconds) =
+                measure(cluster, || cluster.block_on(async move |it| send_requests(it, width, count).await));
+            cost.iter_mut()
+                .for_each(|(name, sum)| *sum = (*sum - seconds * idle.get(name).unwrap_or(&0.0)) / count as f64);
             println!("{nodes} nodes, {count} requests over {width} groups: {cost:.2?}");
             ((width, count), cost)
         }))
