@@ -6,9 +6,6 @@ for name in $(compgen -e CORERING_); do
     case $name in CORERING_TEST_* | CORERING_BENCH_DIR | CORERING_BLESS) ;; *) unset "$name" ;; esac
 done
 
-# Property tests repeat their cases. `make soak` draws other seeds.
-export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-0}
-
 # The reference servers that scripts/prepare.sh installed from conda-forge, if any.
 peers=${CARGO_TARGET_DIR:-$PWD/target}/peers-conda
 [ ! -x "$peers/redis-7.4/bin/redis-server" ] || export CORERING_TEST_REDIS=${CORERING_TEST_REDIS:-$peers/redis-7.4/bin/redis-server}

@@ -226,8 +226,9 @@ fn a_full_destination_keeps_the_image_before() {
     write_round(&server, 1);
     expect_success(&corering(&["backup", text(&dir), text(&backup)]));
     let mut client = server.client();
+    let mut random = fastrand::Rng::with_seed(0);
     for n in 0..60 {
-        let value: String = (0..1 << 20).map(|_| char::from(fastrand::u8(b'a'..=b'z'))).collect();
+        let value: String = (0..1 << 20).map(|_| char::from(random.u8(b'a'..=b'z'))).collect();
         assert!(!client.call(&["SET", &format!("large:{n}"), &value]).is_error());
     }
     let (status, message) = expect_failure(&corering(&["backup", text(&dir), text(&backup)]));

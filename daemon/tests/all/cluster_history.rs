@@ -19,7 +19,7 @@ use crate::history::{CLIENTS, run_client};
 use crate::txn_history::record_history;
 
 /// Length of one round of register operations. Each round uses new keys, so that operations with an
-/// unknown outcome do not accumulate.
+/// unknown outcome do not accumulate. A round's number is its seed.
 const ROUND: Duration = Duration::from_secs(3);
 
 /// Checks register histories until `stop` is set. Returns the number of operations that got a
@@ -33,7 +33,7 @@ fn check_registers(endpoint: Endpoint<'_>, stop: &AtomicBool) -> u32 {
             let mut history = Vec::new();
             while !stop_round.load(Ordering::Relaxed) {
                 let number = numbers.fetch_add(1, Ordering::Relaxed);
-                history.extend(run_client(endpoint, &prefix, clock, number, &completed, &stop_round));
+                history.extend(run_client(endpoint, &prefix, round, clock, number, &completed, &stop_round));
                 std::thread::sleep(Duration::from_millis(10));
             }
             history

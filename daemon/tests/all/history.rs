@@ -58,16 +58,18 @@ fn parse_outcome(op: Op, reply: std::io::Result<Value>) -> CallResult<Ret> {
 pub fn run_client(
     endpoint: Endpoint<'_>,
     prefix: &str,
+    seed: u64,
     clock: Monotonic,
     number: u32,
     completed: &AtomicU32,
     stop: &AtomicBool,
 ) -> History<Op, Ret> {
     let mut recorder = Recorder::new(clock, number);
-    let mut load = OpGenerator::new(fastrand::u64(..), number, KEYS).without_comparisons();
-    let Some(mut client) = endpoint.connect() else { return Vec::new() };
+    let mut load = OpGenerator::new(seed, number, KEYS).without_comparisons();
+    let mut random = fastrand::Rng::with_seed(seed << 32 | u64::from(number));
+    let Some(mut client) = endpoint.connect(&mut random) else { return Vec::new() };
     while !stop.load(Ordering::Relaxed) {
-        endpoint.pause();
+        endpoint.pause(&mut random);
         let (key, op) = load.next_op();
         recorder.invoke(key, op);
         let outcome = parse_outcome(op, endpoint.check_reply(client.try_call(&command(prefix, key, op))));
@@ -103,7 +105,7 @@ fn run(flags: &[&str], seed: u64) {
                 .map(|n| {
                     let (endpoint, completed, stop, number) =
                         (Endpoint::Standalone(&port), &completed, &stop, round * CLIENTS + n);
-                    scope.spawn(move || run_client(endpoint, "register", clock, number, completed, stop))
+                    scope.spawn(move || run_client(endpoint, "register", seed, clock, number, completed, stop))
                 })
                 .collect();
             for _ in 0..3 {

@@ -49,6 +49,8 @@ struct TxnClient<'a> {
     values: &'a AtomicI64,
     ticks: &'a AtomicU64,
     random: fastrand::Rng,
+    /// Chooses nodes and pauses. It is separate, so that a reconnect changes no transaction.
+    endpoint_random: fastrand::Rng,
     violation: Option<String>,
 }
 
@@ -67,7 +69,7 @@ impl TxnClient<'_> {
 
     fn connected(&mut self) -> &mut Client {
         while self.client.is_none() {
-            self.client = self.endpoint.connect();
+            self.client = self.endpoint.connect(&mut self.endpoint_random);
             if self.client.is_none() {
                 std::thread::sleep(Duration::from_millis(2));
             }
@@ -102,7 +104,7 @@ impl TxnClient<'_> {
     fn run_txn(&mut self) -> Txn {
         let mut random = self.random.fork();
         let plan = self.run.plan(|n| random.u64(..n), self.values);
-        self.endpoint.pause();
+        self.endpoint.pause(&mut self.endpoint_random);
         self.connected();
         let invoked = self.tick();
         let mut recorder = TxnRecorder::new(self.run);
@@ -297,6 +299,7 @@ pub fn record_history(endpoint: Endpoint<'_>, run: WorkloadInstance) -> Vec<Txn>
         values: &values,
         ticks: &ticks,
         random: fastrand::Rng::with_seed(run.number << 8 | u64::from(number)),
+        endpoint_random: fastrand::Rng::with_seed(!(run.number << 8 | u64::from(number))),
         violation: None,
     };
     let mut history = std::thread::scope(|scope| {

@@ -79,7 +79,7 @@ fn run_commit_crashes(seed: u64) -> Result<Summary, String> {
 
 #[test]
 fn every_step_of_a_logged_load_survives_a_crash() {
-    recovers_for_each_seed(1..2, run_commit_crashes);
+    recovers_for_each_seed(0..2, run_commit_crashes);
 }
 
 #[test]

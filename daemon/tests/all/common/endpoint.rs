@@ -18,16 +18,16 @@ pub enum Endpoint<'a> {
 }
 
 impl Endpoint<'_> {
-    pub fn connect(self) -> Option<Client> {
+    pub fn connect(self, random: &mut fastrand::Rng) -> Option<Client> {
         match self {
             Endpoint::Standalone(port) => Client::try_connect(port.load(Ordering::SeqCst)).ok(),
-            Endpoint::Cluster(nodes, _) => Client::try_connect_to(nodes[fastrand::usize(..nodes.len())]).ok(),
+            Endpoint::Cluster(nodes, _) => Client::try_connect_to(nodes[random.usize(..nodes.len())]).ok(),
         }
     }
 
-    pub fn pause(self) {
+    pub fn pause(self, random: &mut fastrand::Rng) {
         if let Endpoint::Cluster(_, pause) = self {
-            std::thread::sleep(pause.mul_f64(2.0 * fastrand::f64()));
+            std::thread::sleep(pause.mul_f64(2.0 * random.f64()));
         }
     }
 

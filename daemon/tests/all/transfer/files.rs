@@ -202,8 +202,9 @@ fn every_node_of_a_cluster_exports_but_only_to_a_user_of_all_keys() {
     let (home, cluster) = (Home::new(), Cluster::new(&[]));
     let connect = || crate::common::Client::connect(cluster.port(0));
     let (mut client, Some(_)) = (connect(), start_redis(SERVERS[0], &[])) else { return };
+    let mut random = fastrand::Rng::with_seed(0);
     for key in 0..8 {
-        let value: String = std::iter::repeat_with(fastrand::alphanumeric).take(200_000).collect();
+        let value: String = std::iter::repeat_with(|| random.alphanumeric()).take(200_000).collect();
         client.ok(&format!("SET {key} {value}"));
     }
     for node in 0..3 {
