@@ -1,7 +1,7 @@
 //! Locks and sessions as Redis clients use them: over sockets, with client and server crashes.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use corering_engine::format::mirror::{self, DecodedCopy};
 use corering_engine::format::superblock::Superblock;
@@ -162,12 +162,17 @@ fn a_bound_session_ends_with_its_connection_unless_it_is_taken_over() {
     // USE and KEEPALIVE take the session over during its grace period.
     for command in ["SESSION.USE", "SESSION.KEEPALIVE"] {
         let mut client = server.client();
-        let (id, secret) = open_session(&mut client, "TTL 600000 BIND 300");
+        let (id, secret) = open_session(&mut client, "TTL 600000 BIND 3000");
         acquire(&mut client, command);
+        // Two more sessions show when the server has seen the close, and when the grace is over.
+        for (name, grace_ms) in [("closed", 0), ("grace", 3200)] {
+            open_session(&mut client, &format!("TTL 600000 BIND {grace_ms}"));
+            acquire(&mut client, name);
+        }
         drop(client);
-        std::thread::sleep(Duration::from_millis(50));
+        until("the connection is closed", || info_len(&mut other, "closed", "holders") == 0);
         other.ok(&format!("{command} {id} {secret}"));
-        std::thread::sleep(Duration::from_millis(600));
+        until("the grace period is over", || info_len(&mut other, "grace", "holders") == 0);
         assert_eq!(info_len(&mut other, command, "holders"), 1, "{command}");
         other.ok(&format!("SESSION.CLOSE {id} {secret}"));
         server.after_session_end("its lock is free", || info_len(&mut other, command, "holders") == 0);
@@ -482,9 +487,7 @@ fn semaphores_count_permits_and_deadlocks_are_detected() {
     until("it waits", || info_len(&mut c, "y", "waiting") == 1);
     // The latest waiter is the victim, and waiters are ordered by millisecond.
     std::thread::sleep(Duration::from_millis(20));
-    let started = Instant::now();
     assert_eq!(error_code(&mut b, "LOCK.ACQUIRE x BLOCK"), "DEADLOCK");
-    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
     assert_eq!(b.integer("LOCK.RELEASE y"), 0);
     grant(&a.reply().unwrap());
 }
@@ -627,16 +630,14 @@ fn invalid_lock_and_session_requests_are_rejected() {
 
 #[test]
 fn shutdown_does_not_wait_for_lock_waiters() {
-    let mut server = Server::start(&["--shards", "2"]);
+    let mut server = Server::start(&["--shards", "2", "--shutdown-timeout", "3600"]);
     let (mut a, mut b) = (server.client(), server.client());
-    open_session(&mut a, "");
-    open_session(&mut b, "");
+    open_session(&mut a, "TTL 3600000");
+    open_session(&mut b, "TTL 3600000");
     acquire(&mut a, "l");
     b.send(&["LOCK.ACQUIRE", "l", "BLOCK"]).unwrap();
     until("it waits", || info_len(&mut a, "l", "waiting") == 1);
-    let started = Instant::now();
     assert_eq!(server.stop().code(), Some(0));
-    assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
 }
 
 #[test]
@@ -748,7 +749,7 @@ fn after_a_machine_crash_acquire_reports_how_long_grants_are_delayed() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     Server::start_in(&dir, &["--shards", "2"]).stop();
-    simulate_machine_crash(&dir, 1500);
+    simulate_machine_crash(&dir, 3_600_000);
     let server = Server::start_in(&dir, &["--shards", "2"]);
     let mut client = server.client();
     open_session(&mut client, "");
@@ -756,6 +757,13 @@ fn after_a_machine_crash_acquire_reports_how_long_grants_are_delayed() {
     let text = String::from_utf8_lossy(refused.as_bytes().unwrap()).into_owned();
     assert!(refused.is_error() && text.starts_with("LOCKNOTYET no lock is granted for "), "{text}");
     assert_eq!(client.cmd("LOCK.INFO l"), Value::Null);
+
+    let dir = home.path().join("brief");
+    Server::start_in(&dir, &["--shards", "2"]).stop();
+    simulate_machine_crash(&dir, 1500);
+    let server = Server::start_in(&dir, &["--shards", "2"]);
+    let mut client = server.client();
+    open_session(&mut client, "");
     acquire(&mut client, "l WAIT 20000");
     acquire(&mut client, "m");
 }
@@ -844,9 +852,10 @@ fn conditional_sets_and_deletes() {
     assert_eq!(client.text("DELEX k IFEQ"), "ERR wrong number of arguments for 'delex' command");
     assert_eq!(error_code(&mut client, "DELEX k ODD v"), "ERR");
     // The common SET NX lock pattern.
-    client.ok("SET lock me NX PX 200");
+    client.ok("SET lock me NX PX 600000");
     assert_eq!(client.cmd("SET lock you NX PX 200"), Value::Null);
     assert_eq!(client.integer("DELIFEQ lock you"), 0);
+    assert_eq!(client.integer("PEXPIRE lock 20"), 1);
     until("it has expired", || client.cmd("SET lock you NX PX 60000") != Value::Null);
     assert_eq!(client.integer("DELEX lock IFEQ me"), 0);
     assert_eq!(client.integer("DELEX lock IFEQ you"), 1);

@@ -13,6 +13,8 @@ use corering_engine::{
 use tempfile::TempDir;
 
 const DAY: Duration = Duration::from_secs(86400);
+/// For a session that is meant to expire, but not between two calls of its test.
+const SHORT_TTL: Duration = Duration::from_secs(3);
 
 struct Db {
     dir: TempDir,
@@ -195,16 +197,17 @@ fn lost_holds_are_reported_and_released_ones_are_not() {
     let client = db.client();
     let (sender, receiver) = std::sync::mpsc::channel();
     client.on_lock_lost(move |lost| sender.send(lost.clone()).unwrap());
-    let (a, b) = (db.session(DAY), db.session(Duration::from_millis(1500)));
+    let a = db.session(DAY);
     client.acquire(b"released", try_exclusive(a)).wait().unwrap();
     client.release(handle(b"released", a), None).wait().unwrap();
     let lease = client
         .acquire(b"lease", Acquire { lease: Some(Duration::from_millis(500)), ..try_exclusive(a) })
         .wait()
         .unwrap();
+    let b = db.session(SHORT_TTL);
     let session = client.acquire(b"session", try_exclusive(b)).wait().unwrap();
     let mut lost: Vec<LockLost> =
-        (0..2).map(|_| receiver.recv_timeout(Duration::from_secs(10)).expect("two holds are lost")).collect();
+        (0..2).map(|_| receiver.recv_timeout(Duration::from_secs(30)).expect("two holds are lost")).collect();
     lost.sort_by(|x, y| x.name.cmp(&y.name));
     let expected =
         |name: &[u8], session: SessionKey, token| LockLost { name: name.to_vec(), session: session.id, token };
@@ -215,13 +218,13 @@ fn lost_holds_are_reported_and_released_ones_are_not() {
 fn take_loss_reports_the_lost_holds_and_the_end_of_a_session() {
     let db = Db::new();
     let client = db.client();
-    let (a, b) = (db.session(DAY), db.session(Duration::from_millis(700)));
+    let a = db.session(DAY);
     let leased = |session| Acquire { lease: Some(Duration::from_millis(100)), ..try_exclusive(session) };
     let soon = Some(Duration::from_secs(20));
     assert_eq!(client.take_loss(a, Some(Duration::ZERO)).unwrap(), None);
     let ready = client.loss_ready(a);
     let lease = client.acquire(b"lease", leased(a)).wait().unwrap();
-    client.acquire(b"given", leased(a)).wait().unwrap();
+    client.acquire(b"given", Acquire { lease: Some(DAY / 24), ..leased(a) }).wait().unwrap();
     client.release(handle(b"given", a), None).wait().unwrap();
     ready.wait().unwrap();
     let lost = client.take_loss(a, Some(Duration::ZERO)).unwrap().expect("a loss is ready");
@@ -237,6 +240,7 @@ fn take_loss_reports_the_lost_holds_and_the_end_of_a_session() {
     assert_eq!(client.take_loss(a, soon).unwrap().map(|lost| lost.token), Some(second.token));
     // An expiring session reports its lost holds first, if they are polled in time, and then its
     // end.
+    let b = db.session(SHORT_TTL);
     client.acquire(b"of b", try_exclusive(b)).wait().unwrap();
     let end = loop {
         match client.take_loss(b, soon) {
@@ -312,10 +316,13 @@ fn a_semaphore_grants_no_more_than_its_permits() {
 fn an_expired_session_loses_its_locks_and_its_writes_are_fenced() {
     let db = Db::new();
     let client = db.client();
-    let (short, other) = (db.session(Duration::from_millis(1500)), db.session(DAY));
+    let (other, short) = (db.session(DAY), db.session(SHORT_TTL));
     let names: Vec<Vec<u8>> = (0..10).map(|i| format!("lock {i}").into_bytes()).collect();
-    let tokens: Vec<_> =
-        names.iter().map(|name| client.acquire(name, try_exclusive(short)).wait().unwrap().token).collect();
+    let acquire = |name: &Vec<u8>| {
+        client.keep_alive(short).unwrap();
+        client.acquire(name, try_exclusive(short)).wait().unwrap().token
+    };
+    let tokens: Vec<_> = names.iter().map(acquire).collect();
     let put = |name: &[u8], token| {
         let guards = vec![Guard { name: name.to_vec(), token }];
         let write = client.run_guarded(b"data", guards, WriteOptions::default(), |tx| {
@@ -324,6 +331,7 @@ fn an_expired_session_loses_its_locks_and_its_writes_are_fenced() {
         write.wait()
     };
     for (name, token) in names.iter().zip(&tokens) {
+        client.keep_alive(short).unwrap();
         put(name, *token).unwrap();
     }
     for name in &names {
@@ -344,14 +352,11 @@ fn an_expired_lease_cannot_be_renewed() {
     let db = Db::new();
     let client = db.client();
     let (a, b) = (db.session(DAY), db.session(DAY));
-    let lease = Some(Duration::from_millis(1000));
-    let grant = client.acquire(b"l", Acquire { lease, ..try_exclusive(a) }).wait().unwrap();
-    for _ in 0..4 {
-        std::thread::sleep(Duration::from_millis(300));
-        assert_eq!(client.renew(handle(b"l", a)).wait().unwrap(), grant.token);
-    }
-    assert_eq!(lock_error(client.acquire(b"l", try_exclusive(b)).wait()), LockError::Held);
-    std::thread::sleep(Duration::from_millis(1010));
+    let leased = |lease| Acquire { lease: Some(lease), ..try_exclusive(a) };
+    let grant = client.acquire(b"live", leased(DAY / 24)).wait().unwrap();
+    assert_eq!(client.renew(handle(b"live", a)).wait().unwrap(), grant.token);
+    client.acquire(b"l", leased(Duration::from_millis(20))).wait().unwrap();
+    std::thread::sleep(Duration::from_millis(30));
     let late = lock_error(client.renew(handle(b"l", a)).wait());
     assert!(matches!(late, LockError::Expired | LockError::NotHeld), "{late:?}");
     client.acquire(b"l", Acquire { wait: Wait::Ms(20_000), ..try_exclusive(b) }).wait().unwrap();
@@ -366,7 +371,6 @@ fn a_cross_shard_deadlock_is_broken() {
     for (name, session) in names.iter().zip(&sessions) {
         client.acquire(name, try_exclusive(*session)).wait().unwrap();
     }
-    let start = Instant::now();
     let waits: Vec<_> = (0..3)
         .map(|i| {
             std::thread::sleep(Duration::from_millis(5));
@@ -380,7 +384,6 @@ fn a_cross_shard_deadlock_is_broken() {
         LockError::Deadlock { cycle } => assert_eq!(cycle.len(), 3),
         other => panic!("{other:?}"),
     }
-    assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
     // The victim releases its lock, and the others are granted.
     client.release(handle(&names[2], sessions[2]), None).wait().unwrap();
     second.wait().unwrap();
@@ -444,13 +447,12 @@ fn until_lost_leases_expire_a_try_reports_the_delay_and_a_wait_blocks() {
     let mut db = Db::new();
     let kept = db.session(DAY);
     db.client().acquire(b"kept", try_exclusive(kept)).wait().unwrap();
-    fake_machine_crash(&mut db, 1500);
-    let opened = Instant::now();
+    fake_machine_crash(&mut db, 3_600_000);
     let client = db.client();
     let session = db.session(DAY);
     for durability in [None, Some(Durability::None)] {
         match lock_error(client.acquire(b"l", Acquire { durability, ..try_exclusive(session) }).wait()) {
-            LockError::NotYet { left_ms } => assert!((1..=1500).contains(&left_ms), "{left_ms}"),
+            LockError::NotYet { left_ms } => assert!((3_000_000..=3_600_000).contains(&left_ms), "{left_ms}"),
             other => panic!("{other:?}"),
         }
     }
@@ -460,8 +462,13 @@ fn until_lost_leases_expire_a_try_reports_the_delay_and_a_wait_blocks() {
         LockError::Held,
         "this lock has a holder"
     );
+
+    let mut db = Db::new();
+    let crashed = Instant::now();
+    fake_machine_crash(&mut db, 1500);
+    let (client, session) = (db.client(), db.session(DAY));
     client.acquire(b"l", Acquire { wait: Wait::Ms(20_000), ..try_exclusive(session) }).wait().unwrap();
-    assert!(opened.elapsed() >= Duration::from_millis(1300), "{:?}", opened.elapsed());
+    assert!(crashed.elapsed() >= Duration::from_millis(1499), "{:?}", crashed.elapsed());
     client.acquire(b"m", try_exclusive(session)).wait().unwrap();
 }
 

@@ -19,6 +19,7 @@ mod growth;
 mod history;
 mod idle;
 mod joining;
+mod lock_deadlines;
 mod lock_history;
 mod locks;
 mod log_archive;
