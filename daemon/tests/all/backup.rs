@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use corering_proof::disk::{DiskSpec, SmallDisk};
 
 use crate::common::{Client, KillOnDrop, Server, corering, until};
+use crate::operations::{metrics_port, scrape};
 
 const KEYS: usize = 8;
 const FILLED: u64 = 20_000;
@@ -160,15 +161,22 @@ fn save_and_bgsave_write_a_backup_to_save_to() {
 fn point_in_time_recovery_stops_at_the_given_second() {
     let home = tempfile::tempdir().unwrap();
     let [dir, backup, archive] = ["data", "image", "kept"].map(|name| home.path().join(name));
-    let flags = ["--shards", "2", "--keep-log", text(&archive)];
+    let flags = ["--shards", "2", "--keep-log", text(&archive), "--metrics", "127.0.0.1:0"];
     let mut server = Server::start_in(&dir, &flags);
     write_round(&server, 1);
     expect_success(&corering(&["backup", text(&dir), text(&backup)]));
     write_round(&server, 2);
-    // Sleep past the next whole second, whatever the current time is.
-    std::thread::sleep(Duration::from_millis(1100));
-    let between = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    std::thread::sleep(Duration::from_millis(1100));
+    let written = Instant::now();
+    until("the archive has the second round", || {
+        // The server counts whole milliseconds.
+        let age = written.elapsed().as_secs_f64() - 0.002;
+        let metrics = scrape(metrics_port(&server));
+        let lag = metrics.lines().find_map(|line| line.strip_prefix("corering_keep_log_lag_seconds "));
+        lag.unwrap().parse::<f64>().unwrap() < age
+    });
+    let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    let between = now().as_secs() + 1;
+    until("that second has passed", || now().as_millis() > u128::from(between) * 1000);
     write_round(&server, 3);
     server.kill();
     let mut server = Server::start_in(&dir, &flags);

@@ -326,9 +326,9 @@ fn idle_clients_are_disconnected_after_the_timeout() {
     let server = Server::start(&[]);
     let mut admin = server.client();
     let mut silent = server.client();
+    let started = Instant::now();
     silent.cmd("PING");
     admin.ok("CONFIG SET timeout 1");
-    let started = Instant::now();
     let mut buffer = Vec::new();
     std::io::Read::read_to_end(&mut silent.stream(), &mut buffer).unwrap();
     let waited = started.elapsed();

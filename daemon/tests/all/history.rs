@@ -12,8 +12,8 @@ use corering_proof::workload::OpGenerator;
 use corering_proof::{CallResult, Client as Recorder, Condition, History, Monotonic, Op, Ret, linearizability};
 use corering_resp::Value;
 
-use crate::common::Server;
 use crate::common::endpoint::Endpoint;
+use crate::common::{Server, until};
 
 pub const CLIENTS: u32 = 5;
 const KEYS: u64 = 6;
@@ -112,6 +112,7 @@ fn run(flags: &[&str], seed: u64) {
                 std::thread::sleep(Duration::from_millis(random.u64(10..120)));
                 pause(&server, &mut random);
             }
+            until("an operation completes", || completed.load(Ordering::Relaxed) > 0);
             // Shut down cleanly, crash while paused, or crash while running.
             match random.u32(..4) {
                 0 => assert!(server.stop().success()),
@@ -124,7 +125,6 @@ fn run(flags: &[&str], seed: u64) {
             stop.store(true, Ordering::Relaxed);
             clients.into_iter().for_each(|client| history.extend(client.join().unwrap()));
         });
-        assert!(completed.into_inner() > 0, "{flags:?}, seed {seed}, round {round}: no operation completed");
     }
     // The final state is part of the history.
     let server = Server::start_in(&dir, flags);

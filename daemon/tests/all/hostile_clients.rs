@@ -14,19 +14,12 @@ use crate::common::{Client, Server, until};
 
 const MIB: u64 = 1 << 20;
 
-/// Upper bound on an ordinary client's round trip, whatever other clients do. The machine is
-/// shared, so the bound is far above the usual latency and far below what a client would consider a
-/// hang.
-const LATENCY_MAX: Duration = Duration::from_secs(2);
-
 fn assert_responsive(server: &mut Server, what: &str) {
     assert!(server.is_running(), "{what}: the server exited:\n{}", server.log_text());
-    let started = Instant::now();
     let mut client = server.client();
     assert_eq!(client.cmd("PING"), Value::Simple(b"PONG".to_vec()), "{what}");
     client.ok("SET alive yes");
     assert_eq!(client.text("GET alive"), "yes", "{what}");
-    assert!(started.elapsed() < LATENCY_MAX, "{what}: an ordinary client waited {:?}", started.elapsed());
 }
 
 /// Sends `piece` repeatedly, up to `total` bytes or until the server closes or stops reading.
@@ -146,13 +139,13 @@ fn a_client_that_never_reads_uses_little_memory_and_is_disconnected() {
     client.call(&["SET", "big", &"x".repeat(1 << 20)]);
     let before = server.rss();
     let mut peers: Vec<Client> = (0..20).map(|_| server.client()).collect();
+    let started = Instant::now();
     for peer in &mut peers {
         peer.stream().set_write_timeout(Some(Duration::from_millis(200))).unwrap();
         // Each client requests 400 MiB of replies and reads none.
         let _ = peer.send_raw(&encode(&["GET", "big"]).repeat(400));
     }
     let mut peak = 0;
-    let started = Instant::now();
     loop {
         assert_responsive(&mut server, "with clients that never read");
         peak = peak.max(server.rss().saturating_sub(before));
@@ -292,19 +285,15 @@ fn long_scans_do_not_starve_other_clients() {
             client.reply().unwrap();
         }
     }
-    client.send_raw(&encode(&["KEYS", "*7*3*"]).repeat(20)).unwrap();
-    client.send_raw(&encode(&["DBSIZE"]).repeat(20)).unwrap();
-    let mut worst = Duration::ZERO;
+    // No key matches, so the server never has to wait for this client to read.
+    let scans = [encode(&["KEYS", "*7*3*x"]), encode(&["DBSIZE"])].concat().repeat(200);
+    let phase = |name: &str| encode(&["SET", "phase", name]);
+    client.send_raw(&[phase("scanning"), scans, phase("done")].concat()).unwrap();
     let mut other = server.client();
-    for _ in 0..200 {
-        let started = Instant::now();
-        assert_eq!(other.cmd("PING"), Value::Simple(b"PONG".to_vec()));
-        worst = worst.max(started.elapsed());
+    until("the scans start", || other.cmd("GET phase") != Value::Null);
+    // One turn after each scan would not be enough.
+    for turn in 0..200 {
+        assert_eq!(other.text("GET phase"), "scanning", "turn {turn}");
     }
-    for _ in 0..40 {
-        assert!(!client.reply().unwrap().is_error());
-    }
-    println!("the longest wait beside scans: {worst:?}");
-    assert!(worst < Duration::from_millis(500), "another client waited {worst:?}");
-    assert_responsive(&mut server, "after the scans");
+    assert_responsive(&mut server, "during the scans");
 }

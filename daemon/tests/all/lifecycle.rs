@@ -340,10 +340,8 @@ fn a_second_signal_exits_immediately() {
     // A client that reads no replies delays the graceful shutdown.
     let mut client = server.client();
     client.call(&["SET", "big", &"x".repeat(8 << 20)]);
-    for _ in 0..20 {
-        client.send(&["GET", "big"]).unwrap();
-    }
-    std::thread::sleep(Duration::from_millis(300));
+    client.send_raw(&b"GET big\r\n".repeat(20)).unwrap();
+    assert_eq!(client.stream().peek(&mut [0]).unwrap(), 1, "the replies have begun");
     server.signal("TERM");
     std::thread::sleep(Duration::from_millis(500));
     assert!(server.is_running(), "it waits for the client");

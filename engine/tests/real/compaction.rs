@@ -1,6 +1,7 @@
 //! Compaction of SSTables that a reader is still using.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use corering_engine::check::stat;
@@ -22,9 +23,13 @@ fn put_all(engine: &Engine, fill: u8) {
     engine.checkpoint().unwrap();
 }
 
+fn table_files(dir: &Path) -> BTreeSet<PathBuf> {
+    let paths = std::fs::read_dir(dir.join("shard-0000/tables")).unwrap().map(|entry| entry.unwrap().path());
+    paths.filter(|path| path.extension().is_some_and(|end| end == "table")).collect()
+}
+
 fn table_file_count(dir: &Path) -> usize {
-    let names = std::fs::read_dir(dir.join("shard-0000/tables")).unwrap();
-    names.filter(|entry| entry.as_ref().unwrap().path().extension().is_some_and(|end| end == "table")).count()
+    table_files(dir).len()
 }
 
 fn table_count(engine: &Engine) -> usize {
@@ -45,16 +50,6 @@ fn wait_for_compaction(engine: &Engine, dir: &Path) {
     wait_until(engine, dir, |files, tables| tables <= 6 && files > tables);
 }
 
-/// Waits until no compaction has finished for longer than one takes. A running compaction would
-/// leave unfinished tables, which only the next open removes.
-fn wait_until_idle(engine: &Engine) {
-    let compactions = || engine.stats().sum(|shard| shard.counters.merges);
-    let mut before = u64::MAX;
-    while std::mem::replace(&mut before, compactions()) != compactions() {
-        std::thread::sleep(Duration::from_secs(1));
-    }
-}
-
 #[test]
 fn a_scan_keeps_reading_compacted_tables_and_their_files_are_removed_afterwards() {
     let dir = tempfile::tempdir().unwrap();
@@ -72,8 +67,14 @@ fn a_scan_keeps_reading_compacted_tables_and_their_files_are_removed_afterwards(
     }
     wait_for_compaction(&engine, dir.path());
     assert!(engine.stats().sum(|shard| shard.counters.merges) > before);
-    // Long enough for the periodic check for removable tables to run.
-    std::thread::sleep(Duration::from_millis(1500));
+    // The removal of a later table, which has no reader, shows that the scan's were passed over.
+    engine.compact().unwrap();
+    let earlier = table_files(dir.path());
+    put_all(&engine, 11);
+    let unread = &table_files(dir.path()) - &earlier;
+    engine.compact().unwrap();
+    assert!(!unread.is_empty());
+    wait_until(&engine, dir.path(), |_, _| table_files(dir.path()).is_disjoint(&unread));
     let rest: Vec<_> = scan.by_ref().map(Result::unwrap).collect();
     assert_eq!(rest.len(), KEYS as usize - 1);
     assert!(rest.iter().all(|entry| entry.value.bytes == [3; VALUE_LEN]));
@@ -85,8 +86,9 @@ fn a_scan_keeps_reading_compacted_tables_and_their_files_are_removed_afterwards(
     for fill in 12..20 {
         put_all(&engine, fill);
     }
-    wait_for_compaction(&engine, dir.path());
-    wait_until_idle(&engine);
+    // A compaction that is still running would leave unfinished tables. None follows a full one.
+    engine.compact().unwrap();
+    assert!(table_file_count(dir.path()) > table_count(&engine));
     drop(snapshot);
     engine.close().unwrap();
     assert_eq!(table_file_count(dir.path()) as u64, stat(dir.path()).unwrap().shards[0].tables);

@@ -279,20 +279,20 @@ fn a_locked_key_excludes_other_transactions_and_the_younger_waits() {
     let mut blind = begin(&client);
     blind.put(KS, b"k", b"blind").unwrap();
     assert_tx_error(blind.commit().wait(), |r| matches!(r, TxError::Kept { .. }));
-    let (client2, start) = (client.clone(), Instant::now());
+    let client2 = client.clone();
     let young = std::thread::spawn(move || {
         let mut young = begin(&client2);
         let seen = young.get_for_update(KS, b"k").unwrap().unwrap().bytes;
         young.put(KS, b"k", b"young").unwrap();
         young.commit().wait().unwrap();
-        (seen, start.elapsed())
+        seen
     });
-    std::thread::sleep(Duration::from_millis(100));
+    while engine.stats().transactions.waits == 0 && !young.is_finished() {
+        std::thread::sleep(Duration::from_millis(1));
+    }
     old.put(KS, b"k", b"old").unwrap();
     old.commit().wait().unwrap();
-    let (seen, waited) = young.join().unwrap();
-    assert_eq!(seen, b"old");
-    assert!(waited >= Duration::from_millis(90), "{waited:?}");
+    assert_eq!(young.join().unwrap(), b"old");
     assert_eq!(get_bytes(&client, b"k"), Some(b"young".to_vec()));
     assert_eq!(engine.stats().transactions.waits, 1);
 }

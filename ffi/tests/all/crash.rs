@@ -23,9 +23,11 @@ fn write_and_kill(program: &Path, dir: &Path, level: &str, round: u32) -> Vec<u8
         .expect("the writer can be started");
     let mut out = BufReader::new(child.stdout.take().expect("it is piped"));
     let mut acknowledged = Vec::new();
-    // The first line shows that the database is open. The writer then runs for a time that differs
-    // in each round.
-    out.read_until(b'\n', &mut acknowledged).expect("the pipe can be read");
+    // The first line shows that the database is open, and the second that it takes writes. The
+    // writer then runs for a time that differs in each round.
+    for _ in 0..2 {
+        out.read_until(b'\n', &mut acknowledged).expect("the pipe can be read");
+    }
     let end = Instant::now() + Duration::from_millis(40 + u64::from(round) * 97 % 400);
     while Instant::now() < end && out.read_until(b'\n', &mut acknowledged).expect("the pipe can be read") > 0 {}
     assert!(child.try_wait().expect("the child can be polled").is_none(), "the writer ended by itself");

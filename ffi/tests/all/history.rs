@@ -3,7 +3,7 @@
 //!
 //! `CORERING_TEST_HISTORY_ROUNDS` sets the number of runs of the program (default 4 per level).
 
-use std::io::Read;
+use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -29,16 +29,19 @@ fn run_and_kill(program: &Path, dir: &Path, level: &str, round: u64) -> String {
         .stdout(Stdio::piped())
         .spawn()
         .expect("the program can be started");
-    let mut out = child.stdout.take().expect("it is piped");
+    let mut out = BufReader::new(child.stdout.take().expect("it is piped"));
     let (started_tx, started_rx) = std::sync::mpsc::channel();
     let reader = std::thread::spawn(move || {
-        let mut printed = vec![0];
-        out.read_exact(&mut printed)?;
+        let mut printed = Vec::new();
+        // A call prints two lines at most.
+        for _ in 0..30 {
+            out.read_until(b'\n', &mut printed)?;
+        }
         let _ = started_tx.send(());
         out.read_to_end(&mut printed).map(|_| String::from_utf8(printed).expect("the program writes text"))
     });
     // On a busy machine, opening the database may take a while.
-    started_rx.recv_timeout(STARTUP_TIMEOUT).expect("the program reports its first call");
+    started_rx.recv_timeout(STARTUP_TIMEOUT).expect("the program reports its first calls");
     std::thread::sleep(Duration::from_millis(150 + round * 97 % 250));
     signal(&child, "STOP");
     std::thread::sleep(Duration::from_millis(30));
