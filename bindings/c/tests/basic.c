@@ -95,9 +95,11 @@ static void test_options_of_writes(corering_db *db)
     const uint64_t now = (uint64_t)time(NULL) * 1000;
 
     CHECK_OK(corering_write_options_init(&options, sizeof options));
-    options.ttl_ms = 40;
+    options.ttl_ms = 3600000;
     CHECK_OK(corering_put(db, TEXT("short"), TEXT("lived"), &options, NULL));
     expect(db, "short", "lived");
+    options.ttl_ms = 40;
+    CHECK_OK(corering_put(db, TEXT("short"), TEXT("lived"), &options, NULL));
     sleep_ms(70);
     CHECK_STATUS(CORERING_NOT_FOUND, corering_get(db, TEXT("short"), NULL, &value));
     options.ttl_ms = 0;

@@ -84,9 +84,11 @@ void single_keys(corering::db &db) {
 
 void expiry(corering::db &db) {
     corering::write_options soon;
-    soon.ttl = std::chrono::milliseconds(50);
+    soon.ttl = std::chrono::hours(1);
     db.put("short", "lived", soon);
     CHECK(db.get("short") && db.get("short")->expires_at_ms() > 0);
+    soon.ttl = std::chrono::milliseconds(50);
+    db.put("short", "lived", soon);
     std::this_thread::sleep_for(std::chrono::milliseconds(80));
     CHECK(!db.get("short"));
     corering::write_options dated;

@@ -46,9 +46,9 @@ fn invalidations_match_redis() {
         z SET k 9
         z DEL h
         z EXEC
-        z SET x 1 PX 60
+        z SET x 1 PX 1000
         a MGET x none
-        pause 400
+        pause 1400
         a GET x
         z EVAL return(redis.call('set',KEYS[1],'1')) 1 x
         a GET x

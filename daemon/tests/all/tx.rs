@@ -247,7 +247,7 @@ fn a_transaction_aborts_on_disconnect_and_on_timeout() {
     assert_eq!(other.cmd(&format!("TX.FATE {id}")), Value::Null);
 
     let mut silent = server.client();
-    let id = begin(&mut silent, "TIMEOUT 50");
+    let id = begin(&mut silent, "TIMEOUT 2000");
     silent.ok(&format!("TX.SET {id} k 1"));
     await_none_open(&mut other);
     assert_error(&mut silent, &format!("TX.COMMIT {id}"), "NOTX");

@@ -183,7 +183,7 @@ fn a_watch_resumes_after_a_crash() {
     let mut client = Client::connect(server.port);
     let (_, from) = integer_pair(client.cmd("KEY.WATCH k"));
     client.integer("KEY.UNWATCH");
-    let (id, _) = open_session(&mut client, "TTL 200");
+    let (id, _) = open_session(&mut client, "TTL 3000");
     client.ok("KEY.PUT e 1");
     for n in 0..50 {
         client.ok(&format!("SET k {n}"));
@@ -241,9 +241,9 @@ fn an_expired_key_is_reported_as_deleted() {
     let server = Server::start(&["--shards", "2"]);
     let (mut watcher, mut writer) = (Client::connect(server.port), Client::connect(server.port));
     watcher.cmd("HELLO 3");
-    writer.ok("SET k:before x PX 300");
+    writer.ok("SET k:before x PX 3000");
     watcher.cmd("KEY.WATCH k: PREFIX");
-    writer.ok("SET k:after x PX 600");
+    writer.ok("SET k:after x PX 3300");
     let put = next(&mut watcher);
     assert!(put.contains("$3 put $7 k:after "), "{put}");
     assert!(next(&mut watcher).contains("*2 $3 del $8 k:before "));

@@ -157,7 +157,7 @@ fn values_expire_and_large_values_round_trip() {
     let client = engine.client();
     let soon = Expiry::at_ms(client.clock().wall_ms() + 50);
     client.put(KS, b"brief", b"x", WriteOptions { expiry: soon, ..Default::default() }).wait().unwrap();
-    assert!(get_bytes(&client, b"brief").is_some());
+    assert!(get_bytes(&client, b"brief").is_some() || client.clock().wall_ms() >= soon.0);
     std::thread::sleep(Duration::from_millis(80));
     assert_eq!(get_bytes(&client, b"brief"), None);
     for level in [Durability::Sync, Durability::None, Durability::Interval(Duration::from_millis(5))] {

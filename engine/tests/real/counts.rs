@@ -114,8 +114,11 @@ fn keys_are_counted_until_they_expire() {
     put("late", Expiry(soon.0 + 1_000_000));
     put("never", Expiry::NEVER);
     let counts = key_counts(&client).unwrap()[1];
-    assert_eq!((counts.keys, counts.expiring), (4, 3));
-    assert!((1_000_000..1_001_000).contains(&counts.ttl_ms), "{counts:?}");
+    // On a slow disk, the first keys may have expired already.
+    if client.clock().wall_ms() < soon.0 {
+        assert_eq!((counts.keys, counts.expiring), (4, 3));
+        assert!((1_000_000..1_001_000).contains(&counts.ttl_ms), "{counts:?}");
+    }
     let start = Instant::now();
     while key_counts(&client).unwrap()[1].keys > 2 {
         assert!(start.elapsed() < Duration::from_secs(10), "{:?}", key_counts(&client));

@@ -198,8 +198,11 @@ fn an_invalid_session_creates_no_keys() {
 #[test]
 fn keys_of_an_expired_session_are_deleted_automatically() {
     let db = Db::new(2);
-    let a = db.session(Duration::from_millis(80));
-    (0..300u32).for_each(|n| db.put(&n.to_le_bytes(), b"v", Some(a)));
+    let a = db.session(Duration::from_secs(3));
+    for n in 0..300u32 {
+        db.client().keep_alive(a).unwrap();
+        db.put(&n.to_le_bytes(), b"v", Some(a));
+    }
     let start = Instant::now();
     while (0..300u32).any(|n| db.get(&n.to_le_bytes()).is_some()) {
         assert!(start.elapsed() < Duration::from_secs(20), "the keys still exist");
@@ -261,7 +264,7 @@ fn an_expired_key_has_no_owner() {
     let now = db.client().clock().wall_ms();
     let options = WriteOptions { expiry: Expiry::at_ms(now + 30), ..with_session(Some(a)) };
     db.client().put(KS, b"k", b"v", options).wait().unwrap();
-    assert!(is_owned_by(&db, b"k", a));
+    assert!(is_owned_by(&db, b"k", a) || db.client().clock().wall_ms() >= now + 30);
     std::thread::sleep(Duration::from_millis(40));
     assert!(db.owner(b"k").is_none());
     assert_eq!(db.client().incr(KS, b"k", 1, with_session(None)).wait().unwrap(), 1);

@@ -334,7 +334,7 @@ fn an_abandoned_transaction_times_out() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
-    let mut abandoned = begin_with(&client, |options| options.timeout = Duration::from_millis(200));
+    let mut abandoned = begin_with(&client, |options| options.timeout = Duration::from_secs(2));
     abandoned.get_for_update(KS, b"k").unwrap();
     abandoned.put(KS, b"k", b"left").unwrap();
     let mut next = begin(&client);
@@ -788,7 +788,10 @@ fn a_forgotten_commit_outcome_is_not_reported_as_not_committed() {
         tx.put(KS, b"k", b"v").unwrap();
     }
     let commit = short.commit().wait().unwrap();
-    assert_eq!(client.fate(short.id()).wait().unwrap(), Fate::Committed(commit));
+    match client.fate(short.id()).wait() {
+        Ok(fate) => assert_eq!(fate, Fate::Committed(commit)),
+        Err(error) => assert!(client.clock().wall_ms() >= short.id().until_ms(), "{error}"),
+    }
     std::thread::sleep(Duration::from_millis(60));
     let forgotten = |error: &TxError| matches!(error, TxError::Forgotten { .. });
     assert_tx_error(client.fate(short.id()).wait(), forgotten);

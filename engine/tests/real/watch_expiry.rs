@@ -65,6 +65,17 @@ fn next(watch: &Watch) -> WatchEvent {
     watch.wait(SOON).unwrap().expect("an event arrives before the timeout")
 }
 
+/// Runs `set_up` on a new database, with a TTL that does not end before it returns. A slow machine
+/// gets a longer one.
+fn set_up_within_ttl<T>(ttl_ms: u64, set_up: impl Fn(&Db, u64) -> T) -> (Db, T) {
+    let in_time = [ttl_ms, 4 * ttl_ms, 16 * ttl_ms].into_iter().find_map(|ttl_ms| {
+        let (db, deadline) = (Db::new(), now_ms() + ttl_ms);
+        let made = set_up(&db, ttl_ms);
+        (now_ms() < deadline).then_some((db, made))
+    });
+    in_time.expect("the setup finishes within the longest TTL")
+}
+
 /// Asserts that the event deletes exactly this key.
 fn assert_deletes(event: &WatchEvent, key: &[u8]) {
     assert_eq!(event.changes.len(), 1, "{event:?}");
@@ -94,14 +105,15 @@ fn an_expiry_is_reported_once_and_in_order() {
 
 #[test]
 fn expiry_of_a_preexisting_key_is_reported_from_memtable_or_table() {
-    let db = Db::new();
-    db.put(b"a-table", ms(700));
-    db.put(b"a-for-ever", None);
-    db.put(b"a-longer", ms(100_000));
-    db.engine.as_ref().unwrap().checkpoint().unwrap();
-    db.put(b"a-memory", ms(700));
-    db.put(b"b-elsewhere", ms(1));
-    let (prefix, key) = (db.watch(with_prefix(b"a-"), None), db.watch(exact(b"a-table"), None));
+    let (_db, (prefix, key)) = set_up_within_ttl(700, |db, ttl_ms| {
+        db.put(b"a-table", ms(ttl_ms));
+        db.put(b"a-for-ever", None);
+        db.put(b"a-longer", ms(100_000));
+        db.engine.as_ref().unwrap().checkpoint().unwrap();
+        db.put(b"a-memory", ms(ttl_ms));
+        db.put(b"b-elsewhere", ms(1));
+        (db.watch(with_prefix(b"a-"), None), db.watch(exact(b"a-table"), None))
+    });
     let mut ended = [next(&prefix), next(&prefix)];
     ended.sort_by_key(|event| event.changes[0].key.clone());
     assert_deletes(&ended[0], b"a-memory");
@@ -112,17 +124,19 @@ fn expiry_of_a_preexisting_key_is_reported_from_memtable_or_table() {
 
 #[test]
 fn an_overwritten_key_expires_by_its_latest_ttl() {
-    let db = Db::new();
-    let watch = db.watch(with_prefix(b""), None);
-    db.put(b"stays", ms(50));
-    db.put(b"stays", None);
-    db.put(b"later", ms(50));
-    let deadline = now_ms() + 400;
-    db.put(b"later", ms(400));
-    db.put(b"sooner", ms(100_000));
-    db.put(b"sooner", ms(100));
-    db.put(b"gone", ms(50));
-    db.client().delete(KS, b"gone", WriteOptions::default()).wait().unwrap();
+    let (db, (watch, deadline)) = set_up_within_ttl(250, |db, ttl_ms| {
+        let watch = db.watch(with_prefix(b""), None);
+        db.put(b"stays", ms(ttl_ms));
+        db.put(b"stays", None);
+        db.put(b"later", ms(ttl_ms));
+        let deadline = now_ms() + 4 * ttl_ms;
+        db.put(b"later", ms(4 * ttl_ms));
+        db.put(b"sooner", ms(100_000));
+        db.put(b"sooner", ms(ttl_ms));
+        db.put(b"gone", ms(ttl_ms));
+        db.client().delete(KS, b"gone", WriteOptions::default()).wait().unwrap();
+        (watch, deadline)
+    });
     (0..8).for_each(|_| drop(next(&watch)));
     assert_deletes(&next(&watch), b"sooner");
     assert_deletes(&next(&watch), b"later");
@@ -163,17 +177,19 @@ fn an_unwatched_expiry_is_reported_only_to_resuming_watches() {
 
 #[test]
 fn thousands_of_simultaneous_expiries_are_all_reported() {
-    let db = Db::new();
-    let watch = db.watch(with_prefix(b"n"), None);
-    let fast = WriteOptions {
-        durability: Some(corering_engine::Durability::None),
-        expiry: Expiry::at_ms(now_ms() + 1000),
-        ..WriteOptions::default()
-    };
-    for n in 0..3000u32 {
-        let key = [b"n".as_slice(), &n.to_be_bytes()].concat();
-        db.client().put(KS, &key, b"v", fast).wait().unwrap();
-    }
+    let (_db, watch) = set_up_within_ttl(1000, |db, ttl_ms| {
+        let watch = db.watch(with_prefix(b"n"), None);
+        let fast = WriteOptions {
+            durability: Some(corering_engine::Durability::None),
+            expiry: Expiry::at_ms(now_ms() + ttl_ms),
+            ..WriteOptions::default()
+        };
+        for n in 0..3000u32 {
+            let key = [b"n".as_slice(), &n.to_be_bytes()].concat();
+            db.client().put(KS, &key, b"v", fast).wait().unwrap();
+        }
+        watch
+    });
     let mut alive = std::collections::BTreeSet::new();
     let (mut expired, mut last) = (0, CommitTs::ZERO);
     while expired < 3000 {
