@@ -329,38 +329,63 @@ void locks_keep_their_options(corering::db &db) {
     CHECK(!backend_is("directory") || db.stats().flushes - before < 25);
 }
 
+/// Renewed after a third of its length, which leaves a stalled thread three seconds.
+constexpr milliseconds kept_ttl(4500);
+
+/// Waits until the remaining time of a hold grows, which only a renewal causes.
+void await_lock_renewal(corering::db &db, const char *name, std::uint64_t token) {
+    const auto left_ms = [&] {
+        std::uint64_t left = 0;
+        for (const auto &part : db.lock_info(name)) {
+            left = part.token == token ? part.left_ms : left;
+        }
+        CHECK(left > 0);
+        return left;
+    };
+    for (std::uint64_t before = left_ms(), now = before; now <= before + 250; now = left_ms()) {
+        before = now;
+        std::this_thread::sleep_for(milliseconds(10));
+    }
+}
+
 /// The session's thread renews locks with a ttl until release, and reports failure. It does not renew leases.
 void locks_are_kept_alive(corering::db &db) {
     const auto at_once = lock_options().waiting(milliseconds(0));
     auto own = db.new_session(), other = db.new_session();
     lock_options with_ttl, leased, shared = lock_options::shared();
-    with_ttl.ttl = shared.ttl = leased.lease = milliseconds(1000);
+    with_ttl.ttl = shared.ttl = kept_ttl;
+    leased.lease = milliseconds(1000);
     {
         auto lost = own.acquire("leased", leased);
         auto lock = own.acquire("kept", with_ttl), reading = own.acquire("read", shared);
         auto too = other.acquire("read", lock_options::shared());
         auto moved = std::move(lock);
+        const auto read_token = reading.token();
         std::thread upgrade([&] { reading.upgrade(); });
-        std::this_thread::sleep_for(milliseconds(2500));
+        while (db.lock_info("read").size() < 3) {
+            std::this_thread::yield();
+        }
+        await_lock_renewal(db, "read", read_token);
+        await_lock_renewal(db, "kept", moved.token());
+        await_lock_renewal(db, "kept", moved.token());
         CHECK(thrown([&] { other.acquire("kept", at_once); }).code == CORERING_ERROR_LOCK_HELD);
         CHECK(db.put("k", "kept", guarded_by(moved)) > 0 && moved.lost() == CORERING_OK);
-        CHECK(db.lock_info("kept")[0].left_ms <= 1000 && db.lock_info("read").size() == 3);
+        CHECK(db.lock_info("kept")[0].left_ms <= 4500 && db.lock_info("read").size() == 3);
         CHECK(thrown([&] { db.put("k", "late", guarded_by(lost)); }).code == CORERING_ERROR_FENCED);
         too.unlock();
         upgrade.join();
-        std::this_thread::sleep_for(milliseconds(1500));
+        await_lock_renewal(db, "read", reading.token());
         CHECK(db.put("k", "kept", guarded_by(reading)) > 0 && reading.lost() == CORERING_OK);
     }
     CHECK(db.lock_info("kept").empty() && db.lock_info("read").empty());
 
-    with_ttl.ttl = milliseconds(300);
     auto queue = db.new_queue(4);
     queue.acquire(1, own, "granted", with_ttl);
     pollfd poller{queue.fd(), POLLIN, 0};
     CHECK(poll(&poller, 1, 30000) == 1);
     const auto reaped = queue.reap();
     auto granted = own.granted("granted", reaped[0].version(), 1, with_ttl);
-    std::this_thread::sleep_for(milliseconds(700));
+    await_lock_renewal(db, "granted", granted.token());
     CHECK(db.put("k", "granted", guarded_by(granted)) > 0);
     // Release the lock through the C API, without the lock object's knowledge.
     CHECK(corering_lock_release(db.raw(), &own.key(), "granted", 7, 0, nullptr, nullptr, nullptr) == CORERING_OK);
@@ -372,6 +397,7 @@ void locks_are_kept_alive(corering::db &db) {
     corering::session_options alone;
     alone.keep_alive = false;
     auto idle = db.new_session(alone);
+    with_ttl.ttl = milliseconds(300);
     auto lost = idle.acquire("idle", with_ttl);
     while (!db.lock_info("idle").empty()) {
         std::this_thread::yield();
@@ -382,12 +408,13 @@ void locks_are_kept_alive(corering::db &db) {
 /// The thread keeps a session alive past its ttl; without it the session expires. A saved key resumes the session.
 void keeping_alive(corering::db &db) {
     corering::session_options options;
-    options.ttl = milliseconds(1500);
+    options.ttl = kept_ttl;
     auto kept = db.new_session(options);
+    options.ttl = milliseconds(1500);
     options.keep_alive = false;
     auto left = db.new_session(options);
     auto lock = kept.acquire("kept");
-    std::this_thread::sleep_for(milliseconds(3000));
+    std::this_thread::sleep_for(kept_ttl + milliseconds(500));
     CHECK(kept.lost() == CORERING_OK && db.put("k", "alive", guarded_by(lock)) > 0);
     CHECK(thrown([&] { left.keep_alive(); }).code == CORERING_ERROR_NO_SESSION);
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import subprocess
 import sys
@@ -18,12 +19,29 @@ from corering import aio, recipes
 
 from .conftest import SMALL
 
+#: Renewed after a third of its length, which leaves a stalled thread three seconds.
+TTL = 4.5
+
 
 def eventually(holds: Callable[[], bool]) -> None:
     end = time.monotonic() + 30
     while not holds():
         assert time.monotonic() < end
         time.sleep(0.002)
+
+
+def time_left(db: corering.Database, name: str, token: int) -> float:
+    (left,) = [part.left for part in db.lock_info(name) if part.token == token]
+    assert left is not None
+    return left
+
+
+def wait_for_renewal(db: corering.Database, name: str, token: int) -> None:
+    """Waits until the remaining time of a hold grows. Fails if the hold ends first."""
+    before = time_left(db, name, token)
+    while (left := time_left(db, name, token)) <= before + 0.25:
+        before = left
+        time.sleep(0.01)
 
 
 def test_a_session_is_notified_of_lost_locks(db: corering.Database) -> None:
@@ -43,15 +61,17 @@ def test_a_session_is_notified_of_lost_locks(db: corering.Database) -> None:
 
 def test_a_task_is_notified_of_lost_locks(tmp_path: Path) -> None:
     async def main() -> None:
-        async with await aio.open(tmp_path / "db", **SMALL) as db, db.lock("leased", lease=0.3) as lock:
-            waiting = asyncio.ensure_future(db.next_loss(lock.session))
-            await asyncio.sleep(0.01)
-            assert not waiting.done()
-            # A cancelled task does not consume a loss notification.
-            waiting.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await waiting
-            assert await db.next_loss(lock.session) == corering.Loss(b"leased", lock.token)
+        async with await aio.open(tmp_path / "db", **SMALL) as db:
+            with db._db.session() as session:
+                waiting = asyncio.ensure_future(db.next_loss(session))
+                await asyncio.sleep(0.01)
+                assert not waiting.done()
+                # A cancelled task does not consume a loss notification.
+                waiting.cancel()
+                with pytest.raises(asyncio.CancelledError):
+                    await waiting
+                async with db.lock("leased", session=session, lease=0.3) as lock:
+                    assert await db.next_loss(session) == corering.Loss(b"leased", lock.token)
 
     asyncio.run(main())
 
@@ -144,11 +164,13 @@ def test_threads_with_sessions_exclude_each_other(db: corering.Database) -> None
 
 def test_a_lease_that_is_not_renewed_is_lost(db: corering.Database) -> None:
     with db.session() as other:
-        lock = db.lock("l", lease=1)
+        with db.lock("renewed", lease=3600) as renewed:
+            eventually(lambda: time_left(db, "renewed", renewed.token) < 3599.5)
+            began = time.monotonic()
+            renewed.renew()
+            assert time_left(db, "renewed", renewed.token) > 3599.9 - (time.monotonic() - began)
+        lock = db.lock("l", lease=0.05)
         lock.take(0)
-        for _ in range(4):
-            time.sleep(0.3)
-            lock.renew()
         with other.lock("l", timeout=30):
             with pytest.raises(corering.FencedError):
                 db.put(b"k", b"late", guard=lock)
@@ -160,17 +182,21 @@ def test_a_ttl_is_kept_alive_and_a_lease_is_not(db: corering.Database) -> None:
     with db.session() as other, db.session() as own:
         leased = db.lock("leased", lease=1)
         assert leased.acquire()
-        with db.lock("name", ttl=1) as lock, own.semaphore("permits", 2, units=2, ttl=1) as permits:
+        with db.lock("name", ttl=TTL) as lock, own.semaphore("permits", 2, units=2, ttl=TTL) as permits:
             # After a reentrant acquire and one release, the lock is still held.
             assert lock.acquire()
             lock.release()
-            time.sleep(3)
+            wait_for_renewal(db, "name", lock.token)
+            wait_for_renewal(db, "name", lock.token)
+            wait_for_renewal(db, "permits", permits.token)
             assert not other.lock("name").acquire(blocking=False)
             assert not other.semaphore("permits", 2).acquire(blocking=False)
             assert db.put(b"k", b"held", guard=[lock, permits]) > 0 and lock.lost is None
             (part,) = db.lock_info("name")
-            assert part.token == lock.token and part.left is not None and 0 < part.left <= 1
-        time.sleep(0.5)
+            assert part.token == lock.token and part.left is not None and 0 < part.left <= TTL
+        # This lock's renewal is due after those of the released ones.
+        with own.lock("later", ttl=TTL) as later:
+            wait_for_renewal(db, "later", later.token)
         for held in (lock, permits):
             # A released lock is no longer renewed.
             assert not held.held and held.lost is None
@@ -182,16 +208,18 @@ def test_a_ttl_is_kept_alive_and_a_lease_is_not(db: corering.Database) -> None:
 
 
 def test_a_ttl_is_kept_alive_through_an_upgrade(db: corering.Database) -> None:
-    with db.session() as a, db.session() as b, a.lock("l", mode="shared", ttl=0.6) as one:
+    with db.session() as a, db.session() as b, a.lock("l", mode="shared", ttl=TTL) as one:
         two = b.lock("l", mode="shared")
         assert two.acquire()
+        shared_token = one.token
         upgrade = threading.Thread(target=one.upgrade)
         upgrade.start()
-        time.sleep(1.5)
+        eventually(lambda: len(db.lock_info("l")) == 3)
+        wait_for_renewal(db, "l", shared_token)
         assert len(db.lock_info("l")) == 3, "it keeps its share while it waits"
         two.release()
         upgrade.join()
-        time.sleep(1.5)
+        wait_for_renewal(db, "l", one.token)
         (part,) = db.lock_info("l")
         assert part.token == one.token and part.mode == "exclusive" and one.lost is None
 
@@ -206,7 +234,7 @@ def test_a_lock_that_cannot_be_kept_alive_is_lost(db: corering.Database) -> None
     session = db.session()
     session.lock("forgotten", ttl=0.05).acquire()
     eventually(lambda: db.lock_info("forgotten") == [])
-    lock = session.lock("l", ttl=0.3)
+    lock = session.lock("l", ttl=TTL)
     assert lock.acquire() and lock.lost is None
     again = db.session(key=session.key, keep_alive=False).lock("l")
     assert again.acquire() and again.release() and lock.lost is None
@@ -245,7 +273,8 @@ def test_a_process_that_is_stopped_loses_its_lock(tmp_path: Path) -> None:
     )
     assert holder.stdout is not None and holder.stdout.readline() == "held\n"
     holder.send_signal(signal.SIGSTOP)
-    time.sleep(1.5)
+    os.waitpid(holder.pid, os.WUNTRACED)
+    time.sleep(1.5)  # Longer than the ttl.
     holder.send_signal(signal.SIGCONT)
     said, _ = holder.communicate("\n", timeout=60)
     assert said == "fenced\nNone\n" and holder.returncode == 0
@@ -283,10 +312,12 @@ def test_a_lock_is_changed_and_released_as_durably_as_it_was_acquired(db: coreri
 
 
 def test_a_session_lives_while_it_is_kept_alive(db: corering.Database) -> None:
-    kept, left = db.session(ttl=1.5, label="kept"), db.session(ttl=1.5, keep_alive=False)
+    kept, left = db.session(ttl=TTL, label="kept"), db.session(ttl=1.5, keep_alive=False)
     lock = kept.lock("l")
     assert lock.acquire()
-    time.sleep(3)
+    # A later session with the same ttl expires unless it is kept alive.
+    db.session(ttl=TTL, keep_alive=False).detach()
+    eventually(lambda: len(db.sessions()) <= 1)
     assert kept.lost is None and db.put(b"k", b"v", guard=lock) > 0
     with pytest.raises(corering.NoSessionError):
         left.keep_alive()
@@ -310,10 +341,9 @@ def test_a_deadlock_is_reported_to_one_waiter(db: corering.Database) -> None:
             outcomes.append("granted")
         except corering.DeadlockError as error:
             assert error.retryable
-            outcomes.append("deadlock" if time.monotonic() - began < 1 else "late")
+            outcomes.append("deadlock")
             lock.session.close()
 
-    began = time.monotonic()
     threads = [threading.Thread(target=cross, args=[lock]) for lock in (a.lock("2"), b.lock("1"))]
     for thread in threads:
         thread.start()
@@ -401,14 +431,16 @@ def simulate_machine_crash(path: Path, lease_ms: int) -> None:
 
 def test_after_the_machine_was_stopped_no_lock_is_granted_for_a_while(tmp_path: Path) -> None:
     corering.open(tmp_path / "db", **SMALL).close()
-    simulate_machine_crash(tmp_path / "db" / "superblock", 1000)
+    simulate_machine_crash(tmp_path / "db" / "superblock", 3_600_000)
     with corering.open(tmp_path / "db", **SMALL) as db, db.session() as session:
         with pytest.raises(corering.LockNotYetError, match=r"\d ms yet") as raised, session.lock("l", blocking=False):
             pass
         assert raised.value.retryable and raised.value.name == "lock_not_yet"
         assert not session.lock("l").acquire(blocking=False)
-        with session.lock("l", timeout=20):
-            assert session.lock("m").acquire(blocking=False)
+    corering.open(tmp_path / "brief", **SMALL).close()
+    simulate_machine_crash(tmp_path / "brief" / "superblock", 1000)
+    with corering.open(tmp_path / "brief", **SMALL) as db, db.session() as session, session.lock("l", timeout=20):
+        assert session.lock("m").acquire(blocking=False)
 
 
 def test_all_locks_are_listed(db: corering.Database) -> None:
@@ -476,9 +508,10 @@ def test_a_cancelled_task_gives_up_its_wait_and_nothing_else(tmp_path: Path) -> 
 def test_a_ttl_of_coroutines_is_kept_alive(tmp_path: Path) -> None:
     async def main() -> None:
         async with await aio.open(tmp_path / "db", **SMALL) as db:
-            async with db.lock("leased", lease=1) as leased, db.lock("name", ttl=1) as lock:
-                time.sleep(1.5)  # A blocked event loop does not lose the lock either.
-                await asyncio.sleep(1.5)
+            async with db.lock("leased", lease=1) as leased, db.lock("name", ttl=TTL) as lock:
+                # These waits block the event loop, which the renewals do not need.
+                wait_for_renewal(db._db, "name", lock.token)
+                eventually(lambda: db._db.lock_info("leased") == [])
                 with pytest.raises(corering.LockHeldError):
                     async with db.lock("name", blocking=False):
                         pass

@@ -62,6 +62,9 @@ def test_ctrl_c_ends_a_wait(db_and_holder: tuple[corering.Database, corering.Ses
     def poke() -> None:
         time.sleep(0.05)
         os.kill(os.getpid(), signal.SIGUSR1)
+        end = time.monotonic() + 30
+        while not heard and time.monotonic() < end:
+            time.sleep(0.01)
         time.sleep(0.15)
         interrupted.append(time.monotonic())
         os.kill(os.getpid(), signal.SIGINT)
@@ -71,8 +74,8 @@ def test_ctrl_c_ends_a_wait(db_and_holder: tuple[corering.Database, corering.Ses
     try:
         with db.session() as own:
             spent = time.process_time()
-            poker.start()
             with pytest.raises(KeyboardInterrupt):
+                poker.start()
                 WAITS[what](db, own)
             assert time.monotonic() - interrupted[0] < 10 and heard[0] < interrupted[0], "a handler that returns does not end the wait"
             assert time.process_time() - spent < 0.15, "it sleeps while it waits"

@@ -37,7 +37,7 @@ def test_threads_exclude_each_other(db: corering.Database, shared: bool) -> None
 
 def test_a_semaphore_limits_concurrent_holders(db: corering.Database) -> None:
     inside, most = 0, 0
-    count = threading.Lock()
+    count, full = threading.Lock(), threading.Event()
 
     def enter() -> None:
         nonlocal inside, most
@@ -45,6 +45,9 @@ def test_a_semaphore_limits_concurrent_holders(db: corering.Database) -> None:
             with count:
                 inside += 1
                 most = max(most, inside)
+                if inside == 3:
+                    full.set()
+            full.wait(30)
             time.sleep(0.02)
             with count:
                 inside -= 1

@@ -106,14 +106,16 @@ def test_asyncio_watches(tmp_path: Path) -> None:
 
             async def follow() -> None:
                 async with db.watch(prefix=b"k") as watch:
+                    watching.set()
                     async for event in watch:
                         seen.append(event.changes[0].value)
                         if len(seen) == 50:
                             return
 
+            watching = asyncio.Event()
             task = asyncio.create_task(follow())
             idle = asyncio.create_task(db.watch(key=b"never").next())
-            await asyncio.sleep(0.01)
+            await asyncio.wait_for(watching.wait(), 30)
             for n in range(50):
                 await db.put(b"k%d" % (n % 3), str(n).encode())
             await asyncio.wait_for(task, 30)
@@ -208,7 +210,7 @@ import sys, time
 import corering
 from corering import recipes
 db = corering.open(sys.argv[1], shards=2)
-session = db.session(ttl=0.5)
+session = db.session(ttl=3)
 recipes.Group(db, "g").join(session, b"killed")
 recipes.Registry(db).register(session, "web", "1", b"gone:80")
 recipes.Election(db, session, "e").campaign(b"killed")
