@@ -163,6 +163,7 @@ pub fn report(status: &RaftStatus, transfers: Vec<TransferReport>) -> ClusterRep
             NodeInfo::from_member(member).unwrap_or_default();
         let role = match member.is_voter {
             _ if Some(member.id) == status.leader => NodeRole::Leader,
+            true if is_superseded(status, &transfers, member) => NodeRole::Superseded,
             true => NodeRole::Voter,
             false => NodeRole::Learner,
         };
@@ -207,19 +208,22 @@ pub fn mark_unresponsive(status: &mut RaftStatus, node: NodeId) {
     }
 }
 
+/// Whether this voter is the former replica of a node that is being rebuilt.
+fn is_superseded(status: &RaftStatus, transfers: &[TransferReport], member: &Member) -> bool {
+    member.is_voter && transfers.iter().any(|transfer| transfer.number == member.node.0)
+        || superseded_voters(&status.members).any(|old| old.id == member.id)
+}
+
 /// Marks the former replica of each node that is being rebuilt as unresponsive. The node is reachable,
 /// and that replica may have responded a moment ago, but it will never vote again. Returns the warnings.
 pub fn discount_rebuilt_voters(status: &mut RaftStatus, transfers: &[TransferReport]) -> Vec<String> {
-    let is_gone = |member: &&Member| {
-        member.is_voter && transfers.iter().any(|transfer| transfer.number == member.node.0)
-            || superseded_voters(&status.members).any(|old| old.id == member.id)
-    };
+    let gone = Vec::from_iter(status.members.iter().filter(|it| is_superseded(status, transfers, it)).cloned());
     let discount = |old: &Member| {
         status.since_last_contact.retain(|(id, _)| *id != old.id);
         status.since_last_contact.push((old.id, 2 * UNRESPONSIVE_AFTER));
         format!("node {} is being rebuilt, and cannot vote yet", old.node)
     };
-    status.members.iter().filter(is_gone).map(discount).collect()
+    gone.iter().map(discount).collect()
 }
 
 /// Describes the quorum that an election needs.
@@ -325,6 +329,28 @@ mod tests {
         status.members[3].node = NodeId(3);
         assert_eq!(discount_rebuilt_voters(&mut status, &[]).len(), 1);
         assert_eq!(report(&status, Vec::new()).advice, "a voter is unresponsive: writes stop if another one fails");
+    }
+
+    #[test]
+    fn a_rebuilt_node_is_not_listed_as_voting_until_its_new_replica_votes() {
+        let roles = |report: &ClusterReport| Vec::from_iter(report.nodes.iter().map(|node| node.role.as_str()));
+        let transfer = TransferReport { number: 3, address: String::new(), bytes_done: 0, bytes_total: 1 };
+        let receiving = report(&status(&[(1, true, 0), (2, true, 9), (3, true, 9)]), vec![transfer]);
+        assert_eq!(roles(&receiving), ["leads", "votes", "follows"]);
+
+        let mut with_learner = status(&[(1, true, 0), (2, true, 9), (3, true, 9), (4, false, 9)]);
+        with_learner.members[3].node = NodeId(3);
+        assert_eq!(roles(&report(&with_learner, Vec::new())), ["leads", "votes", "follows", "follows"]);
+    }
+
+    #[test]
+    fn the_former_replicas_of_rebuilt_nodes_still_raise_the_quorum() {
+        let mut status = status(&[1, 2, 3, 4, 5, 6, 7].map(|id| (id, id <= 5, 9)));
+        status.members[5].node = NodeId(4);
+        status.members[6].node = NodeId(5);
+        discount_rebuilt_voters(&mut status, &[]);
+        let report = report(&status, Vec::new());
+        assert_eq!((report.quorum(), report.spare_voters()), (3, 0));
     }
 
     #[test]

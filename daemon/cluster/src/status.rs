@@ -22,6 +22,9 @@ pub enum NodeRole {
     Voter,
     /// Replicates all data, but does not count towards a quorum.
     Learner,
+    /// The former replica of a node that is being rebuilt. It raises the quorum until it is
+    /// replaced, but never votes again.
+    Superseded,
 }
 
 impl NodeRole {
@@ -29,7 +32,7 @@ impl NodeRole {
         match self {
             NodeRole::Leader => "leads",
             NodeRole::Voter => "votes",
-            NodeRole::Learner => "follows",
+            NodeRole::Learner | NodeRole::Superseded => "follows",
         }
     }
 }

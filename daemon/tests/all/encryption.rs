@@ -144,10 +144,7 @@ fn a_cluster_stores_no_plaintext_through_rotation_rebuild_and_failover() {
     let backup = text(&home.path().join("backup"));
     until("the node makes a backup", || corering(&["backup", &dirs[2], &backup]).status.success());
     run(&["check", &backup, FLAG, &new]);
-    // Until the change of voters is complete, the lost replica counts, and no other node may fail.
-    until("a node may fail", || {
-        cluster.run(&["cluster"]).is_ok_and(|status| status.contains("1 of 3 voters can fail"))
-    });
+    cluster.await_voters(NODES);
     let leader = cluster.leader();
     cluster.nodes[leader].take().unwrap().kill();
     until("another node leads", || cluster.leader() != leader);
