@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::common::client::encode;
-use crate::common::{Server, SetOnDrop, until};
+use crate::common::{Client, Server, SetOnDrop, until};
 use crate::dumps::flat;
 
 const MIB: usize = 1 << 20;
@@ -47,13 +47,15 @@ fn flags<'a>(memory: &'a str, more: &[&'a str]) -> Vec<&'a str> {
 /// Runs `count` commands in pipelines and returns [`peak_growth_mib`].
 fn growth_by(server: &Server, count: u64, command: impl Fn(u64) -> String) -> usize {
     let mut client = server.client();
-    peak_growth_mib(server, || {
-        for first in (0..count).step_by(100) {
-            let lines = (first..first + 100).map(|nth| encode(&command(nth).split(' ').collect::<Vec<_>>()));
-            client.send_raw(&lines.collect::<Vec<_>>().concat()).unwrap();
-            (0..100).for_each(|_| assert!(matches!(flat(&client.reply().unwrap()).as_str(), "1" | "OK")));
-        }
-    })
+    peak_growth_mib(server, || run_pipelined(&mut client, count, command))
+}
+
+fn run_pipelined(client: &mut Client, count: u64, command: impl Fn(u64) -> String) {
+    for first in (0..count).step_by(100) {
+        let lines = (first..first + 100).map(|nth| encode(&command(nth).split(' ').collect::<Vec<_>>()));
+        client.send_raw(&lines.collect::<Vec<_>>().concat()).unwrap();
+        (0..100).for_each(|_| assert!(matches!(flat(&client.reply().unwrap()).as_str(), "1" | "OK")));
+    }
 }
 
 const IN_FUTURE_MS: u64 = 4_000_000_000_000;
@@ -70,6 +72,9 @@ fn renewing_a_field_takes_no_memory() {
 
 #[test]
 fn the_expiry_tables_stay_within_the_memory_limit() {
+    // The sum of `memory`, the quarter of it that an expiry table may add, and the index of the
+    // SSTable being written. That has one key for each block, and a block has at least two.
+    const PEAK_MIB_MAX: usize = 16 + 4 + 20;
     let padding = "k".repeat(2000);
     // With such keys, the freed memory that the allocator keeps for a while varies by more than an
     // unbounded table would take.
@@ -80,9 +85,15 @@ fn the_expiry_tables_stay_within_the_memory_limit() {
         (keys, "SET", format!("1 PXAT {IN_FUTURE_MS}")),
     ] {
         let before = anonymous_bytes(server.pid());
-        growth_by(&server, COMMANDS, |nth| format!("{name} {nth}{padding} {arguments}"));
-        // The tables keep their entries, whereas the peak also counts flushes and compactions.
-        server.client().ok("SAVE");
+        let mut client = server.client();
+        let grown = peak_growth_mib(&server, || {
+            run_pipelined(&mut client, COMMANDS, |nth| format!("{name} {nth}{padding} {arguments}"));
+            // A full compaction builds the largest index that these keys can have.
+            client.ok("SAVE");
+            assert!(!client.cmd("BGREWRITEAOF").is_error());
+            until("the compaction ends", || client.text("INFO persistence").contains("aof_rewrite_in_progress:0"));
+        });
+        assert!(grown < PEAK_MIB_MAX, "{grown} MiB for {name}");
         until(&format!("less than 24 MiB remain after {name}"), || anonymous_bytes(server.pid()) < before + 24 * MIB);
     }
 }

@@ -43,6 +43,10 @@ const E_TS: Range<usize> = E_KEY_LEN.end..E_KEY_LEN.end + 8;
 const E_KEYSPACE: Range<usize> = E_TS.end..E_TS.end + 2;
 const E_LEN: usize = E_KEYSPACE.end;
 
+/// With keys of kilobytes an index has tens of megabytes. It is built in pieces of this size,
+/// because a single buffer would be in memory twice whenever it grows.
+const PIECE_LEN: usize = 256 << 10;
+
 const _: () = assert!(HEADER_LEN == 40);
 const _: () = assert!(E_LEN == 26);
 
@@ -59,6 +63,9 @@ pub type IndexEntry<'a> = (BlockHandle, (Keyspace, &'a [u8], CommitTs));
 /// Builds an index from entries pushed in block order.
 #[derive(Default)]
 pub struct IndexBuilder {
+    /// The entries before those in `entries`, and their total length.
+    full_pieces: Vec<Vec<u8>>,
+    full_len: usize,
     entries: Vec<u8>,
     offsets: Vec<u32>,
 }
@@ -70,7 +77,7 @@ impl IndexBuilder {
 
     /// The size of the index if it were finished now.
     pub fn len(&self) -> usize {
-        HEADER_LEN + self.entries.len() + self.offsets.len() * OFFSET_LEN
+        HEADER_LEN + self.full_len + self.entries.len() + self.offsets.len() * OFFSET_LEN
     }
 
     pub fn is_empty(&self) -> bool {
@@ -78,7 +85,11 @@ impl IndexBuilder {
     }
 
     pub fn push(&mut self, handle: BlockHandle, last: (Keyspace, &[u8], CommitTs)) {
-        self.offsets.push(u32::try_from(self.entries.len()).expect("an index is smaller than 4 GiB"));
+        if self.entries.len() + E_LEN + last.1.len() > PIECE_LEN {
+            self.full_len += self.entries.len();
+            self.full_pieces.push(std::mem::replace(&mut self.entries, Vec::with_capacity(PIECE_LEN)));
+        }
+        self.offsets.push(u32::try_from(self.full_len + self.entries.len()).expect("an index is smaller than 4 GiB"));
         self.entries.extend_from_slice(&handle.at.to_le_bytes());
         self.entries.extend_from_slice(&handle.len.to_le_bytes());
         self.entries.extend_from_slice(&(last.1.len() as u32).to_le_bytes());
@@ -88,19 +99,26 @@ impl IndexBuilder {
     }
 
     pub fn finish(self, db_id: u64, table_id: u64) -> Vec<u8> {
+        self.finish_in_pieces(db_id, table_id).concat()
+    }
+
+    /// Returns the bytes of [`IndexBuilder::finish`] in consecutive pieces, without copying them.
+    pub fn finish_in_pieces(self, db_id: u64, table_id: u64) -> Vec<Vec<u8>> {
         let len = self.len() as u64;
         let mut bytes = vec![0; HEADER_LEN];
         bytes[LEN].copy_from_slice(&len.to_le_bytes());
         bytes[DB].copy_from_slice(&db_id.to_le_bytes());
         bytes[TABLE].copy_from_slice(&table_id.to_le_bytes());
         bytes[COUNT].copy_from_slice(&(self.offsets.len() as u32).to_le_bytes());
-        bytes.extend_from_slice(&self.entries);
-        for offset in &self.offsets {
-            bytes.extend_from_slice(&offset.to_le_bytes());
-        }
-        let crc = crc32fast::hash(&bytes[FLAGS.start..]);
-        bytes[CRC].copy_from_slice(&crc.to_le_bytes());
-        bytes
+        let mut pieces = self.full_pieces;
+        pieces.push(self.entries);
+        pieces.push(self.offsets.iter().flat_map(|offset| offset.to_le_bytes()).collect());
+        let mut crc = crc32fast::Hasher::new();
+        crc.update(&bytes[FLAGS.start..]);
+        pieces.iter().for_each(|piece| crc.update(piece));
+        bytes[CRC].copy_from_slice(&crc.finalize().to_le_bytes());
+        pieces.insert(0, bytes);
+        pieces
     }
 }
 
@@ -249,6 +267,21 @@ mod tests {
         let bytes = builder.finish(0x11, 0x22);
         assert_eq!(bytes[4..], golden[4..]);
         assert_eq!(bytes[..4], crc32fast::hash(&golden[4..]).to_le_bytes());
+    }
+
+    #[test]
+    fn a_large_index_is_built_in_pieces_that_never_grow() {
+        let keys = Vec::from_iter((0..=u8::MAX).map(|byte| vec![byte; 5000]));
+        let handle = BlockHandle { at: 0, len: 1 };
+        let mut builder = IndexBuilder::default();
+        keys.iter().for_each(|key| builder.push(handle, (Keyspace(1), &key[..], CommitTs(1))));
+        let pieces = builder.finish_in_pieces(0x11, 0x22);
+        assert!(pieces.iter().all(|piece| piece.len() <= PIECE_LEN));
+        let bytes = pieces.concat();
+        let index = IndexRef::open(&bytes, 0x11, 0x22).unwrap();
+        for (at, key) in keys.iter().enumerate() {
+            assert_eq!(index.entry(at), Some((handle, (Keyspace(1), &key[..], CommitTs(1)))));
+        }
     }
 
     #[test]

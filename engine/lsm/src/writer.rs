@@ -328,7 +328,13 @@ async fn finish(
     out.pad().await?;
     let data_len = out.position();
     let blocks = index.count() as u32;
-    append_section(&mut out, &mut encryptor, Purpose::Index, &index.finish(db_id, id)).await?;
+    if encryptor.is_some() {
+        append_section(&mut out, &mut encryptor, Purpose::Index, &index.finish(db_id, id)).await?;
+    } else {
+        for piece in index.finish_in_pieces(db_id, id) {
+            out.append(&piece).await?;
+        }
+    }
     let bloom_at = out.position();
     append_section(&mut out, &mut encryptor, Purpose::Filter, &bloom.finish()).await?;
     let bloom_end = out.position();
