@@ -145,6 +145,10 @@ fn run(seed: u64, splits: u64, commits_per_split: u64) -> Counts {
         });
         run.nemesis.finish();
         cluster.settle();
+        // A soak has enough requests for each kind to succeed amid the faults.
+        if !is_soak() {
+            run.workload.complete_rare_requests(cluster);
+        }
         run.workload.check(cluster);
         cluster.await_no_records();
         cluster.count("splits", cluster.view().groups.len() as u64 - 1);
@@ -172,10 +176,10 @@ fn histories_are_strictly_serializable_through_splits_moves_and_faults() {
     let [committed, spanning, aborted, unknown] =
         [COMMITTED, SPANNING, ABORTED, UNKNOWN].map(|name| total.get(name).copied().unwrap_or(0));
     assert!(committed > 4 * unknown && committed > aborted / 2 && spanning > committed / 5);
-    // Faults may defeat all attempts of a few seeds.
-    let is_long = committed >= 40 * COMMITS_PER_SPLIT;
-    for name in [GROWTH_FAULTS].into_iter().chain([SNAPSHOTS, OUTSIDE, GRANTS, BACKUPS].into_iter().filter(|_| is_long))
-    {
+    // Faults may defeat all attempts of the few seeds with which `SIM_SEEDS` repeats a failure.
+    let is_excused = is_soak() && committed < 40 * COMMITS_PER_SPLIT;
+    let rare = [SNAPSHOTS, OUTSIDE, GRANTS, BACKUPS].into_iter().filter(|_| !is_excused);
+    for name in rare.chain([GROWTH_FAULTS]) {
         assert!(total.get(name).is_some_and(|count| *count > 0), "no {name}");
     }
 }

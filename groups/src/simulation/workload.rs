@@ -9,13 +9,14 @@ use corering_engine::runtime::peers::NodeId;
 use corering_engine::{Expiry, Kind, WriteOptions};
 use corering_proof::txn::cross_check::{Verdict, strictly_serializable};
 use corering_proof::txn::{Action, Outcome, Txn, check};
+use corering_simulator::JoinHandle;
 
 use super::backup::{gather_from, restore_from};
 use super::cluster::{Cluster, KEYS};
 use super::drafts::{list_key, transact_at};
 use super::operations::per_node;
 use super::outside::prepare_and_resolve;
-use super::sessions::{Locks, await_free_locks};
+use super::sessions::{GRANTS, Locks, await_free_locks};
 use super::snapshots::read_snapshot;
 
 /// The lists in use. One is replaced after every few requests, so that they stay short.
@@ -25,6 +26,8 @@ const REQUESTS_PER_LIST: u64 = 3;
 const HOT_WINDOW: u64 = 8;
 const BURST_MAX: u64 = 40;
 const RUNNING_MAX: u64 = 120;
+/// One in this many transactions of a burst has an outside coordinator.
+const OUTSIDE_ONE_IN: u64 = 64;
 
 pub const COMMITTED: &str = "transactions committed";
 pub const SPANNING: &str = "transactions committed over several groups";
@@ -74,10 +77,44 @@ impl Workload {
                     40..80 => this.append(&cluster, key()).await,
                     80..83 => this.snapshot(&cluster, (first..first + WINDOW).collect()).await,
                     83 => this.locks.hold_some(&cluster).await,
-                    _ => this.transaction(&cluster, (0..2 + cluster.below(3)).map(|_| key()).collect()).await,
+                    _ => {
+                        let keys = (0..2 + cluster.below(3)).map(|_| key()).collect();
+                        this.transaction(&cluster, keys, OUTSIDE_ONE_IN).await;
+                    }
                 }
                 this.running.update(|count| count - 1);
             });
+        }
+    }
+
+    /// Repeats each rare kind of request that has not succeeded yet, until it does.
+    pub fn complete_rare_requests(self: &Rc<Self>, cluster: &Rc<Cluster>) {
+        cluster.wait_until("the clients", || self.running.get() == 0);
+        let first = self.started.get() / REQUESTS_PER_LIST;
+        let repeat = |name: &'static str, has_succeeded: &dyn Fn() -> bool| {
+            cluster.wait_until(name, || {
+                if !has_succeeded() {
+                    let this = Rc::clone(self);
+                    cluster.block_on(async move |cluster| this.rare_request(&cluster, name, first).await);
+                }
+                has_succeeded()
+            });
+        };
+        for name in [OUTSIDE, GRANTS, SNAPSHOTS] {
+            repeat(name, &|| cluster.counted(name) > 0);
+        }
+        repeat(BACKUPS, &|| !self.backups.borrow().is_empty());
+    }
+
+    /// Makes one request of the kind that counts under `name`, for the lists from `first` on.
+    async fn rare_request(self: &Rc<Self>, cluster: &Rc<Cluster>, name: &str, first: u64) {
+        cluster.count("rare requests made after the faults", 1);
+        match name {
+            OUTSIDE => self.transaction(cluster, (0..4).map(|_| first + cluster.below(WINDOW)).collect(), 1).await,
+            GRANTS => self.locks.hold_some(cluster).await,
+            SNAPSHOTS => self.snapshot(cluster, (first..first + WINDOW).collect()).await,
+            BACKUPS => self.start_backup(cluster, NodeId(0)).expect("all nodes run").await,
+            _ => unreachable!("{name}"),
         }
     }
 
@@ -102,16 +139,16 @@ impl Workload {
     }
 
     /// Has a node coordinate a backup. If that completes, [`Workload::check`] restores and reads it.
-    pub fn start_backup(self: &Rc<Self>, cluster: &Cluster, node: NodeId) {
-        let Some(groups) = cluster.nodes.borrow().get(&node).cloned() else { return };
+    pub fn start_backup(self: &Rc<Self>, cluster: &Cluster, node: NodeId) -> Option<JoinHandle<()>> {
+        let groups = cluster.nodes.borrow().get(&node).cloned()?;
         let (this, invoked, sim) = (Rc::clone(self), self.tick(), cluster.world.machine(node));
         let (dir, executor) = (format!("backup-{invoked}"), sim.executor("backup"));
         cluster.count("backups begun", 1);
-        drop(sim.spawn("backup", async move {
+        Some(sim.spawn("backup", async move {
             if groups.back_up(ClusterBackupOptions { dir: dir.clone(), ..per_node() }, &*executor).await.is_ok() {
                 this.backups.borrow_mut().push((dir, invoked, this.tick()));
             }
-        }));
+        }))
     }
 
     async fn append(&self, cluster: &Cluster, key: u64) {
@@ -133,7 +170,7 @@ impl Workload {
         self.record(invoked, outcome, vec![Action::Append { key, value: invoked as i64 }]);
     }
 
-    async fn transaction(&self, cluster: &Rc<Cluster>, keys: Vec<u64>) {
+    async fn transaction(&self, cluster: &Rc<Cluster>, keys: Vec<u64>, outside_one_in: u64) {
         let (invoked, may_write) = (self.tick(), cluster.below(4) > 0);
         let value = || (may_write && cluster.below(3) > 0).then(|| self.tick() as i64);
         let plan = Vec::from_iter(keys.iter().map(|key| (*key, value())));
@@ -144,7 +181,7 @@ impl Workload {
             BTreeSet::from_iter(keys.iter().filter_map(|key| node.slot_map().group_of(&list_key(*key)))).len() > 1
         });
         let coordinator = (cluster.below(16) > 0).then(|| list_key(keys[0]));
-        let is_outside = cluster.below(64) == 0;
+        let is_outside = cluster.below(outside_one_in) == 0;
         let result = if is_outside {
             Ok(prepare_and_resolve(cluster, format!("outside-{invoked}").into_bytes(), steps.collect()).await)
         } else {
