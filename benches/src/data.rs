@@ -9,6 +9,7 @@ pub const VALUE: [u8; 100] = [0x5a; 100];
 const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The `i`-th key, of 16 bytes. Consecutive numbers are far apart in key order.
+#[inline]
 pub fn key(i: u64) -> [u8; 16] {
     let mut key = [0; 16];
     key[..8].copy_from_slice(&i.wrapping_mul(SCATTER).to_be_bytes());

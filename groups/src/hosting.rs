@@ -286,7 +286,7 @@ impl Groups {
                 Replica::open(Arc::clone(&local.host), self.config.options.clone(), Arc::clone(&local.raft) as _);
             Ok(replica.await?.voting(VoterPolicy { voters: self.config.replicas, ..VoterPolicy::default() }))
         };
-        self.follow_and_lead(local, executor, open).await
+        self.follow_and_lead(local, executor, &|| Box::pin(open())).await
     }
 
     /// A removed replica gets no more entries, so it may never learn of its removal from the log.

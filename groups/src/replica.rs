@@ -13,7 +13,7 @@ use corering_engine::replication::{
     Followed, HealthMonitor, Leadership, Promotion, Replica, ReplicaReads, stored_slots,
 };
 use corering_engine::runtime::peers::{PeerTransport, ReceivedFrame};
-use corering_engine::runtime::{Executor, Host};
+use corering_engine::runtime::{Executor, Host, LocalFuture};
 use corering_engine::slots::SlotRange;
 use corering_engine::{Client, Result};
 use futures_lite::future::or;
@@ -145,28 +145,34 @@ impl LocalReplica {
     }
 }
 
+type OpenReplica<'a> = dyn Fn() -> LocalFuture<'a, Result<Replica>> + 'a;
+
 impl Groups {
     /// Runs a replica on a thread of its own. `open` opens its database.
-    pub async fn follow_and_lead(
-        &self,
-        local: &LocalReplica,
-        executor: &Rc<dyn Executor>,
-        open: impl AsyncFn() -> Result<Replica>,
-    ) -> Result<Ended> {
-        local.monitor.start(executor);
-        let ended = self.run_openings(local, executor, open).await;
-        local.state.lock().client = None;
-        match ended {
-            Err(error) if local.monitor.await_rebuild_permission(&error, &**executor).await => Ok(Ended::NeedsSnapshot),
-            ended => ended,
-        }
+    pub fn follow_and_lead<'a>(
+        &'a self,
+        local: &'a LocalReplica,
+        executor: &'a Rc<dyn Executor>,
+        open: &'a OpenReplica<'a>,
+    ) -> LocalFuture<'a, Result<Ended>> {
+        Box::pin(async move {
+            local.monitor.start(executor);
+            let ended = self.run_openings(local, executor, open).await;
+            local.state.lock().client = None;
+            match ended {
+                Err(error) if local.monitor.await_rebuild_permission(&error, &**executor).await => {
+                    Ok(Ended::NeedsSnapshot)
+                }
+                ended => ended,
+            }
+        })
     }
 
     async fn run_openings(
         &self,
         local: &LocalReplica,
         executor: &Rc<dyn Executor>,
-        open: impl AsyncFn() -> Result<Replica>,
+        open: &OpenReplica<'_>,
     ) -> Result<Ended> {
         let mut leads_after = None;
         while local.group.is_root() || !self.is_stopping.load(Ordering::Relaxed) {

@@ -13,6 +13,7 @@ use crate::Result;
 use crate::engine::Committed;
 use crate::engine::prepared::check_name;
 use crate::engine::receipts::RequestId;
+use crate::engine::runtime::LocalFuture;
 use crate::engine::services::Call;
 
 impl Span {
@@ -42,13 +43,19 @@ impl Span {
     }
 
     /// Commits, or with a name prepares for an outside coordinator.
-    pub async fn finish(&mut self, name: Option<&[u8]>, receipt: Option<RequestId>) -> Result<Committed> {
-        let committed = self.decide(name, receipt).await.map_err(|error| self.abort(error))?;
-        self.running_commit = None;
-        if let Some(others) = self.others.take().filter(|_| name.is_none()) {
-            others.committed();
-        }
-        Ok(committed)
+    pub fn finish<'a>(
+        &'a mut self,
+        name: Option<&'a [u8]>,
+        receipt: Option<RequestId>,
+    ) -> LocalFuture<'a, Result<Committed>> {
+        Box::pin(async move {
+            let committed = self.decide(name, receipt).await.map_err(|error| self.abort(error))?;
+            self.running_commit = None;
+            if let Some(others) = self.others.take().filter(|_| name.is_none()) {
+                others.committed();
+            }
+            Ok(committed)
+        })
     }
 
     async fn decide(&mut self, name: Option<&[u8]>, receipt: Option<RequestId>) -> Result<Committed> {

@@ -12,6 +12,7 @@ use corering_groups::GroupId;
 
 use super::part::ROWS_PER_STEP;
 use super::{Retries, Span, Step, decode};
+use crate::engine::runtime::LocalFuture;
 use crate::engine::slots::{SlotRange, slot_of};
 use crate::engine::wire::Wire;
 use crate::engine::{Estimate, Keyspace, ScanRange, Value};
@@ -89,29 +90,35 @@ impl Span {
         Ok(self.multi_get(keyspace, &[key]).await?.remove(0))
     }
 
-    pub async fn multi_get(&mut self, keyspace: Keyspace, keys: &[&[u8]]) -> Result<Vec<Option<Value>>> {
-        let (mut left, mut values, mut bytes) = (BTreeMap::<_, VecDeque<usize>>::new(), vec![None; keys.len()], 0);
-        for (at, key) in keys.iter().enumerate() {
-            left.entry(self.groups_to_read(Some(slot_of(key))).await?[0]).or_default().push_back(at);
-        }
-        let page_len = (PAGE_BYTES / keys.iter().fold(1, |len, key| key.len().max(len))).clamp(1, ROWS_PER_STEP);
-        while !left.is_empty() {
-            let steps = Vec::from_iter(left.iter().map(|(group, positions)| {
-                let keys = positions.iter().take(page_len).map(|at| keys[*at]).collect();
-                (*group, Step::Get { keyspace, keys }.to_wire())
-            }));
-            for (positions, page) in left.values_mut().zip(self.read::<Vec<Option<Value>>>(&steps).await?) {
-                for value in page {
-                    bytes += value.as_ref().map_or(0, |value| value.bytes.len());
-                    values[positions.pop_front().ok_or_else(Error::malformed)?] = value;
+    pub fn multi_get<'a>(
+        &'a mut self,
+        keyspace: Keyspace,
+        keys: &'a [&[u8]],
+    ) -> LocalFuture<'a, Result<Vec<Option<Value>>>> {
+        Box::pin(async move {
+            let (mut left, mut values, mut bytes) = (BTreeMap::<_, VecDeque<usize>>::new(), vec![None; keys.len()], 0);
+            for (at, key) in keys.iter().enumerate() {
+                left.entry(self.groups_to_read(Some(slot_of(key))).await?[0]).or_default().push_back(at);
+            }
+            let page_len = (PAGE_BYTES / keys.iter().fold(1, |len, key| key.len().max(len))).clamp(1, ROWS_PER_STEP);
+            while !left.is_empty() {
+                let steps = Vec::from_iter(left.iter().map(|(group, positions)| {
+                    let keys = positions.iter().take(page_len).map(|at| keys[*at]).collect();
+                    (*group, Step::Get { keyspace, keys }.to_wire())
+                }));
+                for (positions, page) in left.values_mut().zip(self.read::<Vec<Option<Value>>>(&steps).await?) {
+                    for value in page {
+                        bytes += value.as_ref().map_or(0, |value| value.bytes.len());
+                        values[positions.pop_front().ok_or_else(Error::malformed)?] = value;
+                    }
                 }
+                if bytes > RESULT_BYTES_MAX {
+                    return Err(too_large(bytes));
+                }
+                left.retain(|_, positions| !positions.is_empty());
             }
-            if bytes > RESULT_BYTES_MAX {
-                return Err(too_large(bytes));
-            }
-            left.retain(|_, positions| !positions.is_empty());
-        }
-        Ok(values)
+            Ok(values)
+        })
     }
 
     /// Runs [`TxOp::MayPut`] or [`TxOp::Barrier`].

@@ -14,7 +14,7 @@ use futures_lite::future::zip;
 use super::messages::StepContext;
 use super::part::Part;
 use super::{Command, Group, Retries, Step, decode};
-use crate::engine::runtime::Executor;
+use crate::engine::runtime::{Executor, LocalFuture};
 use crate::engine::services::Call;
 use crate::engine::slots::{SlotRange, slot_of};
 use crate::engine::wire::Wire;
@@ -129,36 +129,43 @@ impl Span {
     }
 
     /// Runs one encoded step in each of some groups, all at once.
-    pub(super) async fn exchange(&mut self, steps: &[(GroupId, Vec<u8>)], validates: bool) -> Result<Vec<Encoded>> {
-        self.check_open()?;
-        let (home, mut commands) = (self.home_group(), Vec::new());
-        for (group, step) in steps.iter().filter(|(group, _)| *group != home) {
-            let slots = self.ranges[self.ranges.partition_point(|range| range.start() < group.0)];
-            commands.push((*group, Command::Step { slots, context: self.context(*group, validates), step }.to_wire()));
-            self.others();
-        }
-        let context = self.context(home, validates);
-        let remote = async {
-            let Some(others) = self.others.as_mut().filter(|_| !commands.is_empty()) else { return Ok(Vec::new()) };
-            super::draft::send(others, commands).await
-        };
-        let local = async {
-            let at = steps.iter().position(|(group, _)| *group == home)?;
-            let step = Step::from_wire(&steps[at].1).expect("it was just encoded");
-            let run = async {
-                self.group.client().let_in().await?;
-                self.home.run(&self.group, &context, step, &*self.executor).await
-            };
-            Some((at, run.await))
-        };
-        match zip(remote, local).await {
-            (Err(error), _) => Err(self.abort(error)),
-            (_, Some((_, Err(error)))) if !self.home.tx.is_open() => Err(self.abort(error)),
-            (Ok(mut replies), local) => {
-                local.into_iter().for_each(|(at, reply)| replies.insert(at, reply));
-                Ok(replies)
+    pub(super) fn exchange<'a>(
+        &'a mut self,
+        steps: &'a [(GroupId, Vec<u8>)],
+        validates: bool,
+    ) -> LocalFuture<'a, Result<Vec<Encoded>>> {
+        Box::pin(async move {
+            self.check_open()?;
+            let (home, mut commands) = (self.home_group(), Vec::new());
+            for (group, step) in steps.iter().filter(|(group, _)| *group != home) {
+                let slots = self.ranges[self.ranges.partition_point(|range| range.start() < group.0)];
+                commands
+                    .push((*group, Command::Step { slots, context: self.context(*group, validates), step }.to_wire()));
+                self.others();
             }
-        }
+            let context = self.context(home, validates);
+            let remote = async {
+                let Some(others) = self.others.as_mut().filter(|_| !commands.is_empty()) else { return Ok(Vec::new()) };
+                super::draft::send(others, commands).await
+            };
+            let local = async {
+                let at = steps.iter().position(|(group, _)| *group == home)?;
+                let step = Step::from_wire(&steps[at].1).expect("it was just encoded");
+                let run = async {
+                    self.group.client().let_in().await?;
+                    self.home.run(&self.group, &context, step, &*self.executor).await
+                };
+                Some((at, run.await))
+            };
+            match zip(remote, local).await {
+                (Err(error), _) => Err(self.abort(error)),
+                (_, Some((_, Err(error)))) if !self.home.tx.is_open() => Err(self.abort(error)),
+                (Ok(mut replies), local) => {
+                    local.into_iter().for_each(|(at, reply)| replies.insert(at, reply));
+                    Ok(replies)
+                }
+            }
+        })
     }
 
     pub(super) async fn run_in<T: for<'a> Wire<'a>>(&mut self, groups: &[GroupId], step: Step<'_>) -> Result<Vec<T>> {
@@ -185,31 +192,36 @@ impl Span {
     }
 
     /// Returns the index of the last result, or zero.
-    pub async fn write(&mut self, writes: Vec<Write<'_>>) -> Result<usize> {
-        self.check_writable()?;
-        let (home, mut pages, mut routed) = (self.home_group(), BTreeMap::<_, VecDeque<Vec<u8>>>::new(), Vec::new());
-        for write in writes {
-            let groups = self.groups_of(write.slot()).await?;
-            if self.options.isolation == Isolation::Snapshot {
-                // The commit compares each written key with its group's snapshot.
-                self.pin(&groups).await?;
-            }
-            for group in &groups {
-                // The coordinator's page stays empty. Its writes must alternate with the others' results.
-                let (pages, bytes) =
-                    (pages.entry(*group).or_default(), if *group == home { Vec::new() } else { write.to_wire() });
-                match pages.back_mut().filter(|page| page.len() + bytes.len() <= PAGE_BYTES) {
-                    Some(page) => page.extend(bytes),
-                    None => pages.push_back(bytes),
+    pub fn write<'a>(&'a mut self, writes: Vec<Write<'a>>) -> LocalFuture<'a, Result<usize>> {
+        Box::pin(async move {
+            self.check_writable()?;
+            let (home, mut pages, mut routed) =
+                (self.home_group(), BTreeMap::<_, VecDeque<Vec<u8>>>::new(), Vec::new());
+            for write in writes {
+                let groups = self.groups_of(write.slot()).await?;
+                if self.options.isolation == Isolation::Snapshot {
+                    // The commit compares each written key with its group's snapshot.
+                    self.pin(&groups).await?;
                 }
+                for group in &groups {
+                    // The coordinator's page stays empty. Its writes must alternate with the others' results.
+                    let (pages, bytes) =
+                        (pages.entry(*group).or_default(), if *group == home { Vec::new() } else { write.to_wire() });
+                    match pages.back_mut().filter(|page| page.len() + bytes.len() <= PAGE_BYTES) {
+                        Some(page) => page.extend(bytes),
+                        None => pages.push_back(bytes),
+                    }
+                }
+                routed.push((if groups.contains(&home) { home } else { groups[0] }, write));
             }
-            routed.push((if groups.contains(&home) { home } else { groups[0] }, write));
-        }
-        let is_single = routed.len() == 1 && pages.len() == 1;
-        let index =
-            self.send_writes(pages, routed).await.map_err(|error| if is_single { error } else { self.abort(error) })?;
-        self.needs_commit = true;
-        Ok(index)
+            let is_single = routed.len() == 1 && pages.len() == 1;
+            let index = self
+                .send_writes(pages, routed)
+                .await
+                .map_err(|error| if is_single { error } else { self.abort(error) })?;
+            self.needs_commit = true;
+            Ok(index)
+        })
     }
 
     async fn send_writes(

@@ -138,38 +138,40 @@ impl Clients {
 }
 
 /// Serves a connection until it ends, and then calls `close`. Returns once its calls have finished.
-pub async fn serve(
+pub fn serve<'a>(
     host: Rc<dyn Host>,
     engine: Engine,
     executor: Rc<dyn Executor>,
-    clients: &Clients,
-    close: &dyn Fn(),
-) {
-    let session = Rc::new(Session::new(host, engine, executor));
-    let mut registration = None;
-    let run = async {
-        let hello = receive_hello(&session).await?;
-        registration = Some(clients.register(&hello, &session).await?);
-        session.confirm_leadership().await?;
-        session.durability.set(hello.durability);
-        session.unconfirmed_keyspaces.borrow_mut().extend(hello.keyspaces);
-        let is_follower = session.host.kind() == HostKind::Follower;
-        let replica = if is_follower { session.host.replica(ReadLevel::Any).await } else { None };
-        session.slots.set(replica.as_ref().unwrap_or(&session.client).slots());
-        let welcome = Welcome {
-            slots: session.slots.get(),
-            groups: session.host.known_groups(),
-            shards: replica.map_or(session.client.shard_count(), |replica| replica.shard_count()),
-            durability: session.level(None)?,
-            request_bytes_max: session.host.request_bytes_max().min(FRAME_BYTES_MAX),
+    clients: &'a Clients,
+    close: &'a dyn Fn(),
+) -> LocalFuture<'a, ()> {
+    Box::pin(async move {
+        let session = Rc::new(Session::new(host, engine, executor));
+        let mut registration = None;
+        let run = async {
+            let hello = receive_hello(&session).await?;
+            registration = Some(clients.register(&hello, &session).await?);
+            session.confirm_leadership().await?;
+            session.durability.set(hello.durability);
+            session.unconfirmed_keyspaces.borrow_mut().extend(hello.keyspaces);
+            let is_follower = session.host.kind() == HostKind::Follower;
+            let replica = if is_follower { session.host.replica(ReadLevel::Any).await } else { None };
+            session.slots.set(replica.as_ref().unwrap_or(&session.client).slots());
+            let welcome = Welcome {
+                slots: session.slots.get(),
+                groups: session.host.known_groups(),
+                shards: replica.map_or(session.client.shard_count(), |replica| replica.shard_count()),
+                durability: session.level(None)?,
+                request_bytes_max: session.host.request_bytes_max().min(FRAME_BYTES_MAX),
+            };
+            session.reply(1, Ok(welcome.to_wire()));
+            or(receive_calls(&session, welcome.request_bytes_max), send_replies(&session)).await
         };
-        session.reply(1, Ok(welcome.to_wire()));
-        or(receive_calls(&session, welcome.request_bytes_max), send_replies(&session)).await
-    };
-    or(supervise(&session), async { _ = run.await }).await;
-    close();
-    session.drain().await;
-    drop(registration);
+        or(supervise(&session), async { _ = run.await }).await;
+        close();
+        session.drain().await;
+        drop(registration);
+    })
 }
 
 /// Resolves when the connection must end.

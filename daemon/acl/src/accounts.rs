@@ -107,6 +107,7 @@ impl Login {
     }
 
     /// Whether the users have changed since the last [`refresh`](Login::refresh).
+    #[inline]
     pub fn is_outdated(&self, accounts: &Accounts) -> bool {
         self.version != accounts.version.load(Ordering::Acquire)
     }

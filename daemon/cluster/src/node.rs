@@ -538,7 +538,7 @@ impl NodeRunner {
                 Box::pin(async move {
                     let raft: Arc<dyn RaftGroup> = Arc::clone(&groups.root.raft) as _;
                     end.complete(
-                        groups.follow_and_lead(&groups.root, &executor, async || self.open_replica(&raft).await).await,
+                        groups.follow_and_lead(&groups.root, &executor, &|| Box::pin(self.open_replica(&raft))).await,
                     );
                 })
             });

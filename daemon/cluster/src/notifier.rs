@@ -20,6 +20,7 @@ impl Notifier {
     }
 
     /// Whether a notification is pending.
+    #[inline]
     pub fn is_notified(&self) -> bool {
         self.pending.load(Ordering::Relaxed)
     }

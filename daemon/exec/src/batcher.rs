@@ -272,6 +272,7 @@ impl Placement {
     }
 
     /// The shard of `key`, which must belong to this placement.
+    #[inline]
     pub fn shard_of(self, key: &[u8], client: &Client) -> ShardId {
         match self {
             Placement::One(shard) => shard,
@@ -332,6 +333,7 @@ fn take_response(response: &mut Response) -> Response {
 }
 
 impl BatchOutcome {
+    #[inline]
     fn is_overtakable(&self) -> bool {
         !self.has_place.get() && self.result.borrow().is_none()
     }
@@ -464,6 +466,7 @@ impl Batcher {
 
     /// Adds a single-key operation that writes at most `bytes` to a pending batch. With
     /// `shares_key`, the batch may hold other such operations on the same key.
+    #[inline(always)]
     pub fn add_op(
         self: &Rc<Self>,
         (keyspace, key): (Keyspace, &[u8]),
@@ -609,6 +612,7 @@ impl Batcher {
     }
 
     /// Whether a command submitted now could overtake a submitted batch.
+    #[inline]
     pub fn could_be_overtaken(&self) -> bool {
         self.overtakable.borrow().as_ref().is_some_and(|last| last.is_overtakable())
     }

@@ -418,6 +418,7 @@ impl BlockedClients {
 
     /// Wakes the consumers blocked on a key, after a change by an operation that does not serve
     /// them.
+    #[inline]
     pub fn wake_consumers(&self, keyspace: Keyspace, key: &[u8]) {
         if self.is_awaited(keyspace, key) {
             let queues = self.queues.lock();

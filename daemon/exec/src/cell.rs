@@ -97,11 +97,13 @@ impl<'t, 'a> KeyCell<'t, 'a> {
     }
 
     /// Records a collection event, whether or not anything changed.
+    #[inline]
     pub fn notify_collection(&mut self, value_type: CollectionType, event: &'static str) {
         self.notify_change(KeyEvent::Collection { name: event, class: value_type.class });
     }
 
     /// Records an event that leaves the key's expiry unchanged.
+    #[inline]
     fn notify_change(&mut self, event: KeyEvent) {
         if self.events.is_some() {
             let expiry = self.get().ok().flatten().map_or(Expiry::NEVER, |value| value.expiry);
@@ -210,6 +212,7 @@ impl<'t, 'a> KeyCell<'t, 'a> {
         Ok(result)
     }
 
+    #[inline]
     fn notify_edit(&mut self, value_type: CollectionType, event: &'static str, after: After) {
         if after == After::Changed {
             self.notify_collection(value_type, event);

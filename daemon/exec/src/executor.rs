@@ -343,10 +343,12 @@ impl CommandExecutor {
     }
 
     /// Whether a read needs no lock guards and no ordering behind this client's writes.
+    #[inline]
     fn can_read_in_place(&self, guards: &[Guard], key: &[u8]) -> bool {
         guards.is_empty() && !self.output.waits_on(|| self.ctx.client.shard_of(key))
     }
 
+    #[inline]
     fn is_awaited(&self, key: &[u8]) -> bool {
         self.ctx.services.blocked_clients.is_awaited(self.ctx.keyspace, key)
     }
@@ -363,6 +365,7 @@ impl CommandExecutor {
     /// The shards that a write on `key_shards` must span, so that no client sees it before this
     /// client's in-flight writes on other shards. `None` if the write is already ordered behind
     /// them.
+    #[inline]
     fn ordering_shards(&self, key_shards: &[ShardId], is_read_only: bool) -> Option<Vec<ShardId>> {
         let in_flight = self.output.in_flight_shards().filter(|_| !is_read_only)?;
         let has_other_shards = match key_shards {
@@ -392,6 +395,7 @@ impl CommandExecutor {
     }
 
     /// Runs an atomic operation over `keys` and replies with its response once it is durable.
+    #[inline]
     fn submit(
         &mut self,
         keys: &[&[u8]],

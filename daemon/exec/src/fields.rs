@@ -50,6 +50,7 @@ pub fn first_expiry(hash: &Collection<'_>) -> Result<Option<u64>, Error> {
 }
 
 /// Sets a field's expiry time, or clears it with `None`.
+#[inline]
 pub fn set_expiry(hash: &mut Edit<'_>, field: &[u8], at_ms: Option<u64>) -> Result<(), Error> {
     if hash.trees() <= TIMES {
         if at_ms.is_none() {
@@ -101,6 +102,7 @@ impl Budget {
 }
 
 /// Removes expired fields, the earliest first. Returns how many.
+#[inline]
 pub fn remove_expired(hash: &mut Edit<'_>, now_ms: u64, budget: Budget) -> Result<usize, Error> {
     let (mut count, mut bytes) = (0, 0);
     while hash.trees() > TIMES && count < budget.fields && bytes < budget.bytes {

@@ -233,6 +233,7 @@ impl OutputQueue {
 
     /// Writes the leading batched replies that have completed without error, until the buffer is
     /// full. Returns their number.
+    #[inline]
     pub fn settle_ready(&mut self) -> usize {
         let mut count = 0;
         while !self.is_full()
@@ -290,6 +291,7 @@ impl OutputQueue {
         self.ready.truncate(len);
     }
 
+    #[inline]
     pub fn restore(&mut self, mut buffer: Vec<u8>) {
         if self.ready.is_empty() && buffer.capacity() <= IDLE_CAPACITY_MAX {
             buffer.clear();
@@ -298,6 +300,7 @@ impl OutputQueue {
     }
 
     /// Frees memory that an idle connection does not need.
+    #[inline]
     pub fn shrink(&mut self) {
         if self.staged.capacity() > IDLE_CAPACITY_MAX {
             self.staged = Vec::new();

@@ -123,6 +123,7 @@ impl KeyspaceServices {
     }
 
     /// Settings loaded after this call are at least as new as the returned version.
+    #[inline]
     pub fn settings_version(&self) -> u64 {
         self.settings.version.load(Ordering::Acquire)
     }
@@ -137,6 +138,7 @@ impl KeyspaceServices {
         self.monotonic_ns() / 1_000_000
     }
 
+    #[inline]
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::SeqCst)
     }

@@ -224,6 +224,7 @@ impl<'a> Work<'a> {
     }
 
     /// Like [`Work::update_with_args`], for a command that can prefetch.
+    #[inline]
     pub fn update_entries(request: Request<'a>, update: &'static CollectionUpdate) -> WorkResult<'a> {
         let kind = WorkKind::UpdateEntries(request, update);
         Ok(Work { shares_key: true, ..Work::new(WorkKeys::One(request.arg(1)), kind) })
@@ -415,6 +416,7 @@ pub(crate) fn run_update(
 }
 
 /// Keys and values of an MSET.
+#[inline]
 pub fn pairs(request: Request<'_>) -> impl Iterator<Item = (&[u8], &[u8])> + Clone {
     request.skip(1).pairs()
 }

@@ -71,6 +71,7 @@ impl WriteBudget {
         self.taken.set(self.taken.get() + 1);
     }
 
+    #[inline]
     pub fn release(&self, count: usize) {
         self.taken.set(self.taken.get().saturating_sub(count));
         self.wake_waiters();

@@ -66,6 +66,7 @@ impl BusyTracker {
     }
 
     /// Whether other clients can proceed.
+    #[inline]
     pub fn is_unblocked(&self) -> bool {
         self.blockers.load(Ordering::Relaxed) == 0
     }

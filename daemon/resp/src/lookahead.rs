@@ -8,6 +8,7 @@ use super::number::parse_header_fast;
 /// Fills `keys` with the first argument, usually a key, of the first `keys.len()` requests in
 /// `bytes`. Returns how many it found. Stops if the first two requests have the same key, because
 /// such a pipeline usually targets one collection.
+#[inline]
 pub fn look_ahead<'a>(mut bytes: &'a [u8], keys: &mut [&'a [u8]]) -> usize {
     let mut count = 0;
     for _ in 0..keys.len() {

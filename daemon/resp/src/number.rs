@@ -39,6 +39,7 @@ pub fn parse_header_fast(bytes: &[u8], type_byte: u8) -> Option<(usize, &[u8])> 
     }
 }
 
+#[cold]
 #[inline(never)]
 fn parse_header_bytewise(bytes: &[u8], type_byte: u8) -> Option<(usize, &[u8])> {
     const DIGITS_MAX: usize = 9;

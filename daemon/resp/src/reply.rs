@@ -118,10 +118,12 @@ impl<'a> Reply<'a> {
         self.line(b'-', &text.iter().map(blank).collect::<Vec<u8>>());
     }
 
+    #[inline]
     pub fn integer(&mut self, n: i64) {
         self.header(b':', n);
     }
 
+    #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {
         self.out.reserve(bytes.len() + 24);
         self.header(b'$', bytes.len() as i64);
@@ -257,6 +259,7 @@ impl<'a> Reply<'a> {
     }
 
     /// Terminates an element.
+    #[inline]
     fn terminate(&mut self) {
         if !self.form.is_direct {
             self.out.extend_from_slice(b"\r\n");

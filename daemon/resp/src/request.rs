@@ -149,6 +149,7 @@ impl<'a> Request<'a> {
     }
 
     /// Returns argument `i`, or an empty slice past the end. Handlers run after the arity check.
+    #[inline]
     pub fn arg(&self, i: usize) -> &'a [u8] {
         self.get(i).unwrap_or_default()
     }
@@ -352,6 +353,7 @@ impl Decoder {
     }
 
     /// Takes the buffer back after `received` bytes were appended to it.
+    #[inline]
     pub fn return_buffer(&mut self, buf: Vec<u8>, received: usize) {
         self.buf = buf;
         self.received = received;
@@ -715,6 +717,7 @@ impl Decoder {
         }
     }
 
+    #[inline]
     fn advance(&mut self, bytes: usize) {
         self.cursor += bytes;
         self.searched = self.cursor;

@@ -36,11 +36,13 @@ impl Lsn {
 
     /// Returns the position `bytes` later. Panics on overflow.
     #[must_use]
+    #[inline]
     pub fn advance(self, bytes: u64) -> Lsn {
         Lsn(self.0.checked_add(bytes).expect("a log holds less than 2^64 bytes"))
     }
 
     /// Returns the number of bytes from `earlier` to this position. Panics if `earlier` is later.
+    #[inline]
     pub fn bytes_since(self, earlier: Lsn) -> u64 {
         self.0.checked_sub(earlier.0).expect("the earlier LSN is not after the later one")
     }

@@ -45,6 +45,7 @@ impl SetBacks {
         self.0.iter().copied().take_while(|back| back.latest_ms != 0)
     }
 
+    #[inline]
     fn is_past(&self, expiry: Expiry, written: CommitTs) -> bool {
         self.iter().any(|back| written <= back.up_to && expiry.is_past(back.latest_ms))
     }

@@ -102,6 +102,7 @@ enum Source<T> {
 impl<T> Unpin for Pending<T> {}
 
 /// Creates both halves of a pending result.
+#[inline]
 pub fn pending<T>(helper: Option<Arc<dyn Helper>>) -> (Completer<T>, Pending<T>) {
     let can_help = helper.is_some();
     let slot = Arc::new(Slot { can_help, state: Mutex::new(SlotState::Empty), arrived: Condvar::new() });

@@ -38,6 +38,7 @@ impl Wakes {
 }
 
 impl Drop for Wakes {
+    #[inline]
     fn drop(&mut self) {
         self.0.iter().for_each(|awaited| awaited.wake());
     }

@@ -116,6 +116,7 @@ impl EntryRef<'_> {
         FIRST_LEN + self.head().encoded_len() + self.key.len() + self.op.value_len()
     }
 
+    #[inline]
     fn head(&self) -> ChangeHeader {
         ChangeHeader::new(self.keyspace, self.key, &self.op)
     }

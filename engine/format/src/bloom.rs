@@ -42,6 +42,7 @@ const SALTS: [u32; 8] =
     [0x47b6_137b, 0x4497_4d91, 0x8824_ad5b, 0xa2b7_289d, 0x7054_95c7, 0x2df1_424b, 0x9efc_4947, 0x5c6b_fb31];
 
 /// The bloom filter hash of a key.
+#[inline]
 pub fn hash(keyspace: Keyspace, key: &[u8]) -> u64 {
     xxh3_64_with_seed(key, u64::from(keyspace.0))
 }

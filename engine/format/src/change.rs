@@ -39,7 +39,7 @@ pub struct ChangeHeader {
 }
 
 impl ChangeHeader {
-    #[inline]
+    #[inline(always)]
     pub fn new(keyspace: Keyspace, key: &[u8], op: &Op<'_>) -> ChangeHeader {
         let (delete, kind, expiry) = match op {
             Op::Put { kind, expiry, .. } => (0, kind.0, expiry.0),
@@ -56,7 +56,7 @@ impl ChangeHeader {
     }
 
     /// Bytes between the flags and the key.
-    #[inline]
+    #[inline(always)]
     pub fn encoded_len(&self) -> usize {
         let value_len = if self.has(DELETE) { 0 } else { varint_len(self.value_len) };
         let lens = varint_len(self.key_len) + value_len;

@@ -62,6 +62,7 @@ impl EditOpWriter {
     }
 
     /// Resets for the next edit, and frees the memory of a long one.
+    #[inline]
     pub fn clear(&mut self) {
         for bytes in [&mut self.bytes, &mut self.suffix] {
             bytes.clear();
@@ -105,11 +106,13 @@ impl EditOpWriter {
         }
     }
 
+    #[inline]
     fn push_bytes(&mut self, bytes: &[u8]) {
         self.push_number(bytes.len() as u64);
         self.bytes.extend_from_slice(bytes);
     }
 
+    #[inline]
     fn push_number(&mut self, number: u64) {
         varint_bytes(number, |byte| self.bytes.push(byte));
     }

@@ -11,6 +11,7 @@
 //! whose tail holds older frames.
 
 use std::ops::Range;
+use std::sync::LazyLock;
 
 use corering_base::ids::{Epoch, Lsn};
 
@@ -21,17 +22,21 @@ const CRC: Range<usize> = LEN.end..LEN.end + 4;
 pub const FRAME_HEADER_LEN: usize = CRC.end;
 const _: () = assert!(FRAME_HEADER_LEN == 8);
 
+/// A new hasher tests the processor's features, which costs a seventh of a small frame's checksum.
+static EMPTY_HASHER: LazyLock<crc32fast::Hasher> = LazyLock::new(crc32fast::Hasher::new);
+
 /// Size of a frame with a payload of `payload_len` bytes.
 pub fn frame_len(payload_len: usize) -> usize {
     FRAME_HEADER_LEN + payload_len
 }
 
+#[inline]
 fn checksum(lsn: Lsn, epoch: Epoch, payload: &[u8]) -> u32 {
     let mut salt = [0u8; 20];
     salt[..8].copy_from_slice(&lsn.0.to_le_bytes());
     salt[8..16].copy_from_slice(&epoch.0.to_le_bytes());
     salt[16..].copy_from_slice(&(payload.len() as u32).to_le_bytes());
-    let mut hasher = crc32fast::Hasher::new();
+    let mut hasher = EMPTY_HASHER.clone();
     hasher.update(&salt);
     hasher.update(payload);
     hasher.finalize()
@@ -39,6 +44,7 @@ fn checksum(lsn: Lsn, epoch: Epoch, payload: &[u8]) -> u32 {
 
 /// Writes the header of a frame whose `payload_len` bytes of payload are already at
 /// `out[FRAME_HEADER_LEN..]`.
+#[inline(always)]
 pub fn finish(out: &mut [u8], payload_len: usize, lsn: Lsn, epoch: Epoch) {
     let crc = checksum(lsn, epoch, &out[FRAME_HEADER_LEN..FRAME_HEADER_LEN + payload_len]);
     out[LEN].copy_from_slice(&(payload_len as u32).to_le_bytes());
@@ -46,6 +52,7 @@ pub fn finish(out: &mut [u8], payload_len: usize, lsn: Lsn, epoch: Epoch) {
 }
 
 /// The payload of the frame at the start of `bytes`, if it is complete and its checksum matches.
+#[inline]
 pub fn decode(bytes: &[u8], lsn: Lsn, epoch: Epoch) -> Option<&[u8]> {
     let payload = decode_unverified(bytes)?;
     (checksum(lsn, epoch, payload) == fixed_u32(bytes, CRC)).then_some(payload)

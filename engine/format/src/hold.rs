@@ -82,6 +82,7 @@ pub fn hold_prefix(name: &[u8]) -> Vec<u8> {
     key
 }
 
+#[inline]
 fn write_prefix(name: &[u8], key: &mut Vec<u8>) {
     key.clear();
     key.reserve(name.len() + HASHED_LEN + 1 + SESSION_LEN);
@@ -102,9 +103,10 @@ fn write_prefix(name: &[u8], key: &mut Vec<u8>) {
 }
 
 /// The ring token of [`hold_prefix`], which determines the lock's shard.
+#[inline]
 pub fn lock_ring_token(name: &[u8]) -> Token {
     // The hash tag of a name wrapped in braces is the name itself.
-    if hash_tag(name).len() == name.len() && name.contains(&b'}') {
+    if name.contains(&b'}') && hash_tag(name).len() == name.len() {
         token_of(&hold_prefix(name))
     } else {
         token_of(name)
@@ -112,6 +114,7 @@ pub fn lock_ring_token(name: &[u8]) -> Token {
 }
 
 /// Writes the key of a session's hold into the reusable buffer `key`.
+#[inline]
 pub fn hold_key(name: &[u8], session: SessionId, key: &mut Vec<u8>) {
     write_prefix(name, key);
     key.extend_from_slice(&session.0.to_be_bytes());
@@ -144,6 +147,7 @@ pub fn parse_session_key(key: &[u8]) -> Result<SessionId, Damage> {
 }
 
 impl StoredHold {
+    #[inline]
     pub fn encode(&self) -> [u8; HOLD_LEN] {
         let (mode, permits, units) = match self.mode {
             Mode::Exclusive => (MODE_EXCLUSIVE, 0, 0),

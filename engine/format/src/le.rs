@@ -9,30 +9,37 @@ use std::ops::Range;
 use super::damage::Damage;
 
 /// Reads a field of a header whose length the caller has checked.
+#[inline]
 pub fn fixed_u16(header: &[u8], at: Range<usize>) -> u16 {
     u16_at(header, at).expect("the header's length was checked")
 }
 
+#[inline]
 pub fn fixed_u32(header: &[u8], at: Range<usize>) -> u32 {
     u32_at(header, at).expect("the header's length was checked")
 }
 
+#[inline]
 pub fn fixed_u64(header: &[u8], at: Range<usize>) -> u64 {
     u64_at(header, at).expect("the header's length was checked")
 }
 
+#[inline]
 pub fn is_zero(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 
+#[inline]
 pub fn u16_at(bytes: &[u8], at: Range<usize>) -> Option<u16> {
     Some(u16::from_le_bytes(bytes.get(at)?.try_into().ok()?))
 }
 
+#[inline]
 pub fn u32_at(bytes: &[u8], at: Range<usize>) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(at)?.try_into().ok()?))
 }
 
+#[inline]
 pub fn u64_at(bytes: &[u8], at: Range<usize>) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.get(at)?.try_into().ok()?))
 }
@@ -42,7 +49,17 @@ const MORE: u8 = 1 << 7;
 /// Size of `number` as a varint.
 #[inline]
 pub fn varint_len(number: u32) -> usize {
-    if number < u32::from(MORE) { 1 } else { (u32::BITS - number.leading_zeros()).div_ceil(7) as usize }
+    match number {
+        0..0x80 => 1,
+        0x80..0x4000 => 2,
+        _ => long_varint_len(number),
+    }
+}
+
+/// Not inlined, or it would be computed for short numbers too.
+#[inline(never)]
+fn long_varint_len(number: u32) -> usize {
+    (u32::BITS - number.leading_zeros()).div_ceil(7) as usize
 }
 
 pub const VARINT_LEN_MAX: usize = 5;
@@ -84,6 +101,7 @@ fn split_long_varint(bytes: &[u8]) -> Option<(u32, &[u8])> {
 }
 
 /// Like [`split_varint`], for 64-bit numbers.
+#[inline]
 pub fn split_wide_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut number = 0u64;
     for (at, byte) in bytes.iter().enumerate().take(WIDE_VARINT_LEN_MAX) {

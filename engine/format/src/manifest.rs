@@ -120,6 +120,7 @@ pub struct TableMeta {
 
 impl TableMeta {
     /// Returns false only if the key is outside the table's bounds.
+    #[inline]
     pub fn may_hold(&self, keyspace: Keyspace, key: &[u8]) -> bool {
         self.lower.cmp_key(keyspace, key).is_le() && self.upper.cmp_key(keyspace, key).is_ge()
     }

@@ -64,6 +64,7 @@ pub struct Root<P> {
 }
 
 /// The generation in a collection's value or stub.
+#[inline]
 pub fn generation_of(value: &[u8]) -> Option<Generation> {
     (value.len() >= ROOTS_AT && matches!(value[0], VERSION_ROOT | VERSION_STUB))
         .then(|| Generation { after: CommitTs(fixed_u64(value, AFTER)), nth: fixed_u32(value, NTH) })
@@ -79,17 +80,20 @@ pub struct Stub {
 }
 
 impl Stub {
+    #[inline]
     pub fn encode(self) -> [u8; ROOTS_AT] {
         encode_head([VERSION_STUB, 0], self.edits, self.generation)
     }
 
     /// Returns `None` if the value is not a stub.
+    #[inline]
     pub fn decode(value: &[u8]) -> Option<Stub> {
         let generation = generation_of(value).filter(|_| value.len() == ROOTS_AT && value[..2] == [VERSION_STUB, 0])?;
         Some(Stub { generation, edits: fixed_u64(value, NEXT) })
     }
 }
 
+#[inline]
 fn encode_head(front: [u8; 2], number: u64, generation: Generation) -> [u8; ROOTS_AT] {
     let mut out = [0; ROOTS_AT];
     out[..NEXT.start].copy_from_slice(&front);
@@ -109,7 +113,8 @@ pub struct Top<'a> {
 
 impl<'a> Top<'a> {
     pub fn encode(&self) -> Vec<u8> {
-        [&self.edits.to_le_bytes()[..], &self.root.encode()].concat()
+        let Root { generation, next, trees } = &self.root;
+        encode_root_after(&self.edits.to_le_bytes(), *generation, *next, trees.iter().map(PageRef::as_ref))
     }
 
     pub fn decode(page: &'a [u8]) -> Result<Top<'a>, Damage> {
@@ -118,6 +123,7 @@ impl<'a> Top<'a> {
     }
 }
 
+#[inline]
 pub fn page_key(keyspace: Keyspace, key: &[u8], generation: Generation, number: u64) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + PAGE_KEY_TAIL);
     out.extend_from_slice(key);
@@ -129,6 +135,7 @@ pub fn page_key(keyspace: Keyspace, key: &[u8], generation: Generation, number: 
 }
 
 /// Changes a page key to that of another page of the same collection.
+#[inline]
 pub fn set_number(page_key: &mut [u8], number: u64) {
     if let Some(suffix) = page_key.last_chunk_mut::<8>() {
         *suffix = number.to_be_bytes();
@@ -136,6 +143,7 @@ pub fn set_number(page_key: &mut [u8], number: u64) {
 }
 
 /// Extracts the collection's keyspace, key and generation from a page key.
+#[inline]
 pub fn parse_page_key(key: &[u8]) -> Option<(Keyspace, &[u8], Generation)> {
     let (key, [k0, k1, tail @ ..]) = key.split_last_chunk::<PAGE_KEY_TAIL>()?;
     let (after, rest) = tail.split_first_chunk()?;
@@ -156,7 +164,18 @@ pub fn encode_root<'p>(
     next: u64,
     trees: impl ExactSizeIterator<Item = &'p [u8]> + Clone,
 ) -> Vec<u8> {
-    let mut out = Vec::with_capacity(ROOTS_AT + trees.clone().map(|page| 4 + page.len()).sum::<usize>());
+    encode_root_after(&[], generation, next, trees)
+}
+
+#[inline]
+fn encode_root_after<'p>(
+    prefix: &[u8],
+    generation: Generation,
+    next: u64,
+    trees: impl ExactSizeIterator<Item = &'p [u8]> + Clone,
+) -> Vec<u8> {
+    let mut out = Vec::with_capacity(prefix.len() + ROOTS_AT + trees.clone().map(|page| 4 + page.len()).sum::<usize>());
+    out.extend_from_slice(prefix);
     out.extend_from_slice(&encode_head([VERSION_ROOT, trees.len() as u8], next, generation));
     for page in trees {
         out.extend_from_slice(&(page.len() as u32).to_le_bytes());
@@ -224,6 +243,7 @@ pub struct Child {
 }
 
 impl PageEntry<'_> {
+    #[inline]
     pub fn child(&self) -> Option<Child> {
         let [number, entries] = self.value.as_chunks::<8>().0 else { return None };
         (self.value.len() == CHILD_LEN)
@@ -258,6 +278,7 @@ impl<'a> PageRef<'a> {
     }
 
     /// The number of entries in this page.
+    #[inline]
     pub fn count(self) -> usize {
         usize::from(fixed_u16(self.0, COUNT))
     }
@@ -426,6 +447,7 @@ impl Page {
     }
 
     /// Overwrites the value of the entry that ends at `end` with one of the same length.
+    #[inline]
     pub fn overwrite(&mut self, end: usize, value: &[u8]) {
         self.0[end - value.len()..end].copy_from_slice(value);
     }

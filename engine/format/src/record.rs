@@ -48,16 +48,18 @@ pub struct OpRef<'a> {
 }
 
 impl OpRef<'_> {
+    #[inline(always)]
     pub fn encoded_len(&self) -> usize {
         1 + self.head().encoded_len() + self.byte_len()
     }
 
+    #[inline(always)]
     fn head(&self) -> ChangeHeader {
         ChangeHeader::new(self.keyspace, self.key, &self.change)
     }
 
     /// Encodes the op at the front of `out`. Returns the rest of `out`.
-    #[inline]
+    #[inline(always)]
     fn encode(self, out: &mut [u8]) -> &mut [u8] {
         let head = self.head();
         let out = head.put(change::put(out, &[head.flags]));
@@ -65,6 +67,7 @@ impl OpRef<'_> {
     }
 
     /// Length of its key plus its value.
+    #[inline]
     pub fn byte_len(&self) -> usize {
         self.key.len() + self.change.value_len()
     }
@@ -74,10 +77,16 @@ impl OpRef<'_> {
 pub const SINGLE_SHARD: &[ShardId] = &[];
 
 /// Bytes that [`encode`] writes for these ops.
+#[inline(always)]
 pub fn encoded_len<'a>(shards: &[ShardId], ops: impl Iterator<Item = OpRef<'a>>) -> usize {
-    RECORD_HEADER_LEN + shards.len() * SHARD_LEN + ops.map(|op| op.encoded_len()).sum::<usize>()
+    let mut len = RECORD_HEADER_LEN + shards.len() * SHARD_LEN;
+    for op in ops {
+        len += op.encoded_len();
+    }
+    len
 }
 
+#[inline]
 fn encode_header(header: &mut [u8], kind: u8, shards: usize, op_count: u32, commit_ts: CommitTs) {
     header.fill(0);
     header[TYPE][0] = kind;
@@ -88,6 +97,7 @@ fn encode_header(header: &mut [u8], kind: u8, shards: usize, op_count: u32, comm
 
 /// Encodes a record into `out`, which must have exactly the right length. `shards` lists all shards
 /// of the commit in ascending order, or is [`SINGLE_SHARD`].
+#[inline]
 pub fn encode<'a>(out: &mut [u8], commit_ts: CommitTs, shards: &[ShardId], ops: impl Iterator<Item = OpRef<'a>>) {
     let (header, rest) = out.split_at_mut(RECORD_HEADER_LEN);
     let (shard_list, mut rest) = rest.split_at_mut(shards.len() * SHARD_LEN);
@@ -177,6 +187,7 @@ impl std::fmt::Display for BadRecord {
 }
 
 impl<'a> RecordRef<'a> {
+    #[inline]
     pub fn decode(payload: &'a [u8]) -> Result<RecordRef<'a>, BadRecord> {
         let header = payload.get(..RECORD_HEADER_LEN).ok_or(BadRecord::TooShort)?;
         let (kind, shards) = (header[TYPE][0], usize::from(fixed_u16(header, SHARDS)));

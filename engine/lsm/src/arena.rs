@@ -282,6 +282,7 @@ impl Arena {
     }
 
     /// Bytes allocated.
+    #[inline]
     pub fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
     }
@@ -328,6 +329,7 @@ impl Default for Bump {
 impl Bump {
     /// Allocates `len` uninitialised bytes, aligned to [`ALIGN`] and valid while `arena` lives.
     /// Every call must pass the same arena.
+    #[inline(always)]
     pub fn alloc(&mut self, arena: &Arena, len: usize) -> NonNull<u8> {
         let len = len.max(1).next_multiple_of(ALIGN);
         if len > self.left {

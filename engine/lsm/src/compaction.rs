@@ -187,6 +187,7 @@ impl Retention<'_> {
     }
 
     /// Whether the entry is a tombstone or an expired value.
+    #[inline]
     fn is_dead(&self, entry: &EntryRef<'_>) -> bool {
         match entry.op {
             Op::Delete => true,

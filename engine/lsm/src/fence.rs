@@ -120,9 +120,20 @@ impl Fences {
 pub(super) fn fence(keyspace: Keyspace, key: &[u8], skip: usize) -> u128 {
     let rest = key.get(skip..).unwrap_or_default();
     // Most keys are long enough for a single load.
-    let first = rest.first_chunk().copied().unwrap_or_else(|| padded_bytes_from(rest, 0));
-    u128::from(keyspace.0) << (8 * FENCE_KEY_LEN)
-        | u128::from_be_bytes(first) >> (8 * (size_of::<u128>() - FENCE_KEY_LEN))
+    let first = rest.first_chunk().map_or_else(|| left_aligned(rest), |first| u128::from_be_bytes(*first));
+    u128::from(keyspace.0) << (8 * FENCE_KEY_LEN) | first >> (8 * (size_of::<u128>() - FENCE_KEY_LEN))
+}
+
+/// Fewer than 16 bytes as the highest bytes of a number. A copy would call `memcpy`, around which
+/// the caller would have to save its registers.
+#[inline(always)]
+fn left_aligned(short: &[u8]) -> u128 {
+    let word = |bytes: &[u8; 8]| u128::from(u64::from_be_bytes(*bytes));
+    match (short.first_chunk(), short.last_chunk()) {
+        // The two words overlap.
+        (Some(first), Some(last)) => word(first) << 64 | word(last) << (8 * (16 - short.len())),
+        _ => u128::from(short.iter().rfold(0, |word, byte| word >> 8 | u64::from(*byte) << 56)) << 64,
+    }
 }
 
 /// The `LEN` key bytes after the first `skip`, zero-padded.
@@ -139,6 +150,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_short_key_is_padded_with_zeros() {
+        let key = Vec::from_iter(0xf1..=0xff);
+        for len in 0..=key.len() {
+            assert_eq!(left_aligned(&key[..len]), u128::from_be_bytes(padded_bytes_from(&key[..len], 0)), "{len}");
+        }
+    }
 
     proptest! {
         #[test]

@@ -176,22 +176,26 @@ impl IndexWriter {
     }
 
     /// The size of the first table in bytes.
+    #[inline]
     pub fn initial_bytes(&self) -> usize {
         self.slots_expected() * size_of::<Slot>()
     }
 
+    #[inline]
     fn slots_expected(&self) -> usize {
         (self.expected * FULL_DEN / FULL_NUM + 1).next_power_of_two().max(SLOTS_MIN)
     }
 }
 
 impl HashIndex {
+    #[inline]
     fn current<'a>(&self, _arena: &'a Arena) -> Option<&'a SlotTable> {
         let ptr = self.current.load(Ordering::Acquire);
         // SAFETY: null or a table in the arena, written before it was published.
         unsafe { ptr.as_ref() }
     }
 
+    #[inline]
     fn older<'a>(slots: &SlotTable, _arena: &'a Arena) -> Option<&'a SlotTable> {
         let ptr = slots.older.load(Ordering::Acquire);
         // SAFETY: as for `current`.
@@ -208,6 +212,7 @@ impl HashIndex {
     }
 
     /// Prefetches the first slot for `hash`, in the old table too during a resize.
+    #[inline]
     pub fn prefetch_slot(&self, arena: &Arena, hash: u64) {
         let Some(current) = self.current(arena) else { return };
         let begin = |slots: &SlotTable| prefetch(std::ptr::from_ref(slots.slot(hash as usize)).cast());
@@ -225,6 +230,7 @@ impl HashIndex {
     }
 
     /// The first candidate node for `hash`. It may belong to another key.
+    #[inline]
     pub fn first_candidate<'a>(&self, arena: &'a Arena, hash: u64) -> Option<Node<'a>> {
         self.current(arena)?.find(hash, |_| true)
     }

@@ -48,17 +48,20 @@ impl<'w, 'a> Inserts<'w, 'a> {
     }
 
     /// Inserts the oldest pending version, if its slot is needed next.
+    #[inline]
     fn free_next_slot(&mut self) {
         self.insert(self.pushed);
         self.prefetch_node(self.pushed + HALF_WAY);
     }
 
+    #[inline]
     fn prefetch_node(&self, slot: usize) {
         if let Some(waiting) = &self.waiting[slot % PIPELINE_DEPTH] {
             self.writer.prefetch_node(waiting.hash);
         }
     }
 
+    #[inline]
     fn insert(&mut self, slot: usize) {
         if let Some(PendingInsert { hash, keyspace, key, version }) = &self.waiting[slot % PIPELINE_DEPTH] {
             self.writer.insert_hashed(*hash, *keyspace, key, version);

@@ -52,6 +52,7 @@ unsafe impl Sync for MemCursor {}
 
 impl MemCursor {
     /// Creates an unpositioned cursor. Fails for an unordered memtable that is not sealed.
+    #[inline]
     pub fn new(table: Arc<Memtable>) -> Result<MemCursor> {
         if !table.is_ordered() {
             return Err(Error::invalid("cannot scan an unordered memtable: it must be sealed first"));
@@ -78,6 +79,7 @@ impl MemCursor {
     }
 
     /// Prepares a seek to this key by prefetching the node at which it will start.
+    #[inline]
     pub fn prepare_seek(&mut self, keyspace: Keyspace, key: &[u8]) {
         self.seek_hint = self.table.seek_hint(keyspace, key).map(|node| {
             prefetch(node.as_ptr().as_ptr());
@@ -92,6 +94,7 @@ impl MemCursor {
     }
 
     /// The nodes on both sides of the key, if the memtable has a skip list.
+    #[inline]
     fn neighbours(&self, seek_hint: Option<NonNull<u8>>, keyspace: Keyspace, key: &[u8]) -> Option<Neighbours<'_>> {
         let list = self.table.skiplist()?;
         let from = match seek_hint {
@@ -131,7 +134,7 @@ impl MemCursor {
     }
 
     /// Moves to the newest version of the next key.
-    #[inline]
+    #[inline(always)]
     pub fn next_key(&mut self) {
         let Some(at) = &self.at else { return };
         match &self.sorted {
@@ -141,25 +144,36 @@ impl MemCursor {
                     ahead.prefetch();
                 }
                 self.index += 1;
-                self.at = sorted.get(self.index).and_then(at_newest);
+                let Some(at) = sorted.get(self.index).and_then(at_newest) else { return self.exhaust() };
+                self.at = Some(at);
             }
-            None => {
-                // SAFETY: a node of `table`, kept by the cursor.
-                let node: Node<'_> = unsafe { Node::from_ptr(at.node) };
-                let next = node.next(0);
-                if let Some(next) = next {
-                    // Only the links reveal upcoming nodes: the next one, and a more distant one on
-                    // the level above.
-                    (0..next.height().min(2)).filter_map(|level| next.next(level)).for_each(Node::prefetch);
-                }
-                self.at = next.and_then(at_newest);
-            }
+            None => self.follow_link(at.node),
         }
+    }
+
+    /// A call, so that the stores of the usual case are not merged with it.
+    #[cold]
+    #[inline(never)]
+    fn exhaust(&mut self) {
+        self.at = None;
+    }
+
+    /// Moves to the successor of `from` in the skiplist.
+    fn follow_link(&mut self, from: NonNull<u8>) {
+        // SAFETY: a node of `table`, kept by the cursor.
+        let node: Node<'_> = unsafe { Node::from_ptr(from) };
+        let next = node.next(0);
+        if let Some(next) = next {
+            // Only the links reveal upcoming nodes: the next one, and a more distant one on the
+            // level above.
+            (0..next.height().min(2)).filter_map(|level| next.next(level)).for_each(Node::prefetch);
+        }
+        self.at = next.and_then(at_newest);
     }
 
     /// Moves to the newest version of the previous key. It may miss keys that were inserted after
     /// the cursor was created.
-    #[inline]
+    #[inline(always)]
     pub fn prev_key(&mut self) {
         let Some(at) = &self.at else { return };
         match &self.sorted {
@@ -211,6 +225,7 @@ impl MemCursor {
         true
     }
 
+    #[inline]
     fn set_index(&mut self, index: usize) {
         let sorted = self.table.sorted_keys();
         self.at = sorted.get(index).and_then(at_newest);

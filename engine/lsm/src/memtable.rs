@@ -95,12 +95,14 @@ impl Memtable {
     }
 
     /// Prefetches the first index slot for a hash.
+    #[inline]
     pub(super) fn prefetch_slot(&self, hash: u64) {
         self.index.prefetch_slot(&self.arena, hash);
     }
 
     /// The first candidate node for a hash, unless a resize has yet to migrate it. It may belong to
     /// another key.
+    #[inline]
     pub(super) fn first_candidate(&self, hash: u64) -> Option<Node<'_>> {
         self.index.first_candidate(&self.arena, hash)
     }
@@ -109,6 +111,7 @@ impl Memtable {
         self.order
     }
 
+    #[inline]
     pub fn is_sealed(&self) -> bool {
         self.sealed.load(Ordering::Acquire)
     }
@@ -119,15 +122,18 @@ impl Memtable {
     }
 
     /// The first version's commit; `CommitTs::MAX` when empty.
+    #[inline]
     pub fn min_ts(&self) -> CommitTs {
         CommitTs(self.min_ts.load(Ordering::Acquire))
     }
 
     /// The number of versions.
+    #[inline]
     pub fn len(&self) -> u64 {
         self.versions.load(Ordering::Acquire)
     }
 
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -143,11 +149,13 @@ impl Memtable {
     }
 
     /// Bytes of memory in use.
+    #[inline]
     pub fn bytes(&self) -> u64 {
         self.arena.used()
     }
 
     /// Whether the memtable can be read in key order: it has a skip list, or is sealed.
+    #[inline]
     pub fn is_ordered(&self) -> bool {
         self.order == KeyOrder::Maintained || self.is_sealed()
     }
@@ -158,6 +166,7 @@ impl Memtable {
     }
 
     /// For a memtable with a skip list: a node shortly before the key, if one is known.
+    #[inline]
     pub(super) fn seek_hint(&self, keyspace: Keyspace, key: &[u8]) -> Option<Node<'_>> {
         // SAFETY: a memtable has one list.
         unsafe { self.list_index.node_before(self.skiplist()?, self.keys(), keyspace, key) }
@@ -255,11 +264,13 @@ impl MemWriter {
     }
 
     /// Bytes of memory in use.
+    #[inline]
     pub fn bytes(&self) -> u64 {
         self.table.bytes()
     }
 
     /// The bytes that the first insert allocates for the hash index.
+    #[inline]
     pub fn initial_index_bytes(&self) -> u64 {
         self.index.initial_bytes() as u64
     }
@@ -285,11 +296,13 @@ impl MemWriter {
     }
 
     /// Prefetches the index slot of a key that is about to be inserted.
+    #[inline]
     pub fn prefetch_key(&self, keyspace: Keyspace, key: &[u8]) {
         self.prefetch_slot(keyspace, key);
     }
 
     /// Same as [`MemWriter::prefetch_key`], and returns the key's hash.
+    #[inline]
     pub(super) fn prefetch_slot(&self, keyspace: Keyspace, key: &[u8]) -> u64 {
         let hash = self.table.hash(keyspace, key);
         self.table.prefetch_slot(hash);
@@ -297,6 +310,7 @@ impl MemWriter {
     }
 
     /// The second prefetch stage: the key's node, if it exists.
+    #[inline]
     pub(super) fn prefetch_node(&self, hash: u64) {
         self.table.index.prefetch_node(&self.table.arena, hash);
     }

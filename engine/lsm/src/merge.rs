@@ -132,6 +132,10 @@ impl MergePicker {
     #[inline(always)]
     pub fn choose_single<C: Positioned>(&mut self, fence: u128, cursors: &[C]) -> Option<usize> {
         debug_assert_eq!(self.tied, 1);
+        if let [only] = &mut self.heads[..] {
+            only.sort_key = fence;
+            return Some(only.cursor);
+        }
         self.sift(0, Head { sort_key: fence, cursor: self.heads[0].cursor }, cursors);
         let first = self.heads[0];
         // An equality test would load 16 bytes that were just stored in two halves, which stalls
@@ -178,7 +182,7 @@ impl MergePicker {
     }
 
     /// Overwrites the head at index `at`, and moves the new head back to its sorted position.
-    #[inline]
+    #[inline(always)]
     fn sift<C: Positioned>(&mut self, at: usize, head: Head, cursors: &[C]) {
         let heads = &mut self.heads[at..];
         match heads {

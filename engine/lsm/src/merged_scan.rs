@@ -145,7 +145,7 @@ impl<'a> MergedScan<'a> {
         range: Range,
         now: Now,
     ) -> Result<MergedScan<'a>> {
-        let mut cursors = Vec::new();
+        let mut cursors = Vec::with_capacity(parts.iter().map(|part| part.state.cursor_count_max()).sum());
         let mut window =
             parts.iter().any(|part| !part.state.range_tombstones.is_empty()).then(Box::<ScanWindow>::default);
         for (part, ScanPart { state, at, owns }) in parts.into_iter().enumerate() {
@@ -185,6 +185,7 @@ impl<'a> MergedScan<'a> {
 
     /// Makes the scan skip known deleted ranges while it moves forward.
     #[must_use]
+    #[inline]
     pub fn with_deleted_ranges(mut self, deleted_ranges: Arc<dyn DeletedRangeIndex>) -> MergedScan<'a> {
         self.deleted_ranges = Some(deleted_ranges);
         self
@@ -409,17 +410,18 @@ impl<'a> MergedScan<'a> {
     /// and affects only speed.
     #[inline(always)]
     pub fn next_expecting(&mut self, direction: Direction) -> Result<Option<(&[u8], ValueRef<'_>)>> {
-        // Each path returns separately: the fast path has the position at hand and would have to
-        // reload it after a join.
-        if let Some(next) = self.advance_fast(direction) {
-            return Ok(self.row_of(next));
-        }
-        Ok(self.advance()?.and_then(|next| self.row_of(next)))
+        // The paths join on the position, which the fast path has at hand. After a join on the
+        // cursor's index it would be looked up again.
+        let position = match self.advance_fast(direction) {
+            Some(next) => self.cursors[next].position(),
+            None => self.advance_to_position()?,
+        };
+        Ok(position.map(Position::row))
     }
 
-    #[inline(always)]
-    fn row_of(&self, cursor: usize) -> Option<(&[u8], ValueRef<'_>)> {
-        self.cursors.get(cursor)?.position().map(Position::row)
+    #[inline(never)]
+    fn advance_to_position(&mut self) -> Result<Option<&Position>> {
+        Ok(self.advance()?.and_then(|next| self.cursors.get(next)?.position()))
     }
 
     /// Same as [`MergedScan::next`], but the bytes stay valid until [`MergedScan::release`].

@@ -43,6 +43,7 @@ enum KeyLocation<'a> {
 }
 
 impl<'a> PendingGet<'a> {
+    #[inline]
     pub fn new(state: &'a ReadState, keyspace: Keyspace, key: &'a [u8], at: CommitTs) -> PendingGet<'a> {
         let hash = state.hash(keyspace, key);
         PendingGet { state, keyspace, key, at, hash, location: KeyLocation::Unknown }
@@ -93,9 +94,13 @@ impl<'a> PendingGet<'a> {
 
 /// Prefetches the memory and disk blocks that lookups of these keys will touch. Each stage runs for
 /// all keys before the next, so that their misses overlap. Takes at most [`TOGETHER`] keys.
+#[inline]
 pub fn prefetch_keys(keys: &mut [PendingGet<'_>]) {
     let is_unknown = |key: &PendingGet<'_>| matches!(key.location, KeyLocation::Unknown);
     for age in 0..PREFETCHED_MEMTABLES {
+        if !keys.iter().any(is_unknown) {
+            break;
+        }
         for key in keys.iter().filter(|key| is_unknown(key)) {
             if let Some(table) = key.state.memtable(usize::from(age)) {
                 table.prefetch_slot(key.hash);

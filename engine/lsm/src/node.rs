@@ -98,6 +98,7 @@ unsafe impl Sync for Node<'_> {}
 
 impl<'a> Node<'a> {
     /// Writes a key and its first version. The node is invisible until its pointer is published.
+    #[inline(always)]
     pub fn create(
         bump: &mut Bump,
         arena: &'a Arena,
@@ -178,12 +179,14 @@ impl<'a> Node<'a> {
     }
 
     /// The newest version. Every published node but a list's head has one.
+    #[inline]
     pub fn newest(self) -> Option<Version<'a>> {
         let ptr = NonNull::new(self.head().newest.load(Ordering::Acquire))?;
         Some(Version { ptr, arena: std::marker::PhantomData })
     }
 
     /// The newest version at or before `at`.
+    #[inline]
     pub fn version_at(self, at: CommitTs) -> Option<Version<'a>> {
         let mut version = self.newest()?;
         while version.ts() > at {
@@ -193,6 +196,7 @@ impl<'a> Node<'a> {
     }
 
     /// Prepends a version. Only the arena's single writer may call this.
+    #[inline]
     pub fn push(self, bump: &mut Bump, arena: &'a Arena, version: &NewVersion<'_>) {
         let older = self.head().newest.load(Ordering::Relaxed);
         let ptr = create_version(bump, arena, version, older);
@@ -276,6 +280,7 @@ impl<'a> Version<'a> {
     }
 }
 
+#[inline(always)]
 fn create_version(bump: &mut Bump, arena: &Arena, version: &NewVersion<'_>, older: *mut u8) -> NonNull<u8> {
     let ptr = bump.alloc(arena, VERSION_HEAD + version.value().len());
     // SAFETY: the allocation is fresh and large enough.

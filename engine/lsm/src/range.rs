@@ -63,6 +63,7 @@ impl Range {
 
     /// Every key that comes before this fence in the range's direction is before the end of the
     /// range.
+    #[inline]
     pub(super) fn end_fence(&self) -> u128 {
         let (end, last) = match self.direction {
             Direction::Forward => (&self.upper, &[0xff; FENCE_KEY_LEN][..]),
@@ -107,6 +108,7 @@ impl Range {
         Ok(())
     }
 
+    #[inline]
     fn seek_cursor(&self, cursor: &mut Cursor, keyspace: Keyspace, key: &[u8], is_excluded: bool) -> Result<()> {
         match self.direction {
             Direction::Forward => cursor.seek(keyspace, key)?,

@@ -169,7 +169,14 @@ impl ReadState {
         Ok(())
     }
 
+    /// An upper bound on the calls that [`ReadState::for_each_cursor`] makes.
+    #[inline]
+    pub(super) fn cursor_count_max(&self) -> usize {
+        1 + self.sealed.len() + self.tables.runs().len()
+    }
+
     /// The memtables that may have a version at or before `at`, newest first.
+    #[inline]
     pub(super) fn memtables(&self, at: CommitTs) -> impl Iterator<Item = &Arc<Memtable>> {
         let all = std::iter::once(&self.active).chain(&self.sealed);
         all.filter(move |table| table.min_ts() <= at && !table.is_empty())

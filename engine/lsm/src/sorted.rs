@@ -113,6 +113,7 @@ impl RawSortedView {
 
 impl Memtable {
     /// The keys in order, sorted now if necessary. Only for a sealed memtable without a skip list.
+    #[inline]
     pub(super) fn sorted_keys(&self) -> SortedView<'_> {
         if self.sorted.keys.get().is_none() {
             let mut in_progress = self.sorted.in_progress.lock();

@@ -109,6 +109,7 @@ impl Cursor {
     }
 
     /// Runs one prefetch stage for a seek to this key.
+    #[inline]
     pub fn prepare_seek(&mut self, keyspace: Keyspace, key: &[u8], stage: PrefetchStage) {
         match (self, stage) {
             (Cursor::Mem(cursor), PrefetchStage::First) => cursor.prepare_seek(keyspace, key),
@@ -121,6 +122,7 @@ impl Cursor {
     }
 
     /// Seeks to the first key at or after `key`.
+    #[inline]
     pub fn seek(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
         match self {
             Cursor::Mem(cursor) => {

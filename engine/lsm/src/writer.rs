@@ -184,6 +184,7 @@ impl TableWriter {
         }
     }
 
+    #[inline]
     fn last_hash(&self) -> u64 {
         *self.hashes.last().expect("an entry was counted")
     }

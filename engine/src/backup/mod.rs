@@ -176,12 +176,16 @@ impl Engine {
     /// Like [`Engine::backup_async`], with options. The result also lists the key ranges that were
     /// lost to damaged blocks.
     pub fn backup_with(&self, dest: impl AsRef<Path>, options: BackupOptions) -> Pending<Backup> {
+        self.start_backup(dest.as_ref(), options)
+    }
+
+    fn start_backup(&self, dest: &Path, options: BackupOptions) -> Pending<Backup> {
         if self.client().slots().is_some() {
             return Pending::ready(Err(Error::invalid(
                 "this node holds only a part of the cluster's data: use `corering cluster backup`",
             )));
         }
-        let (host, client, dest) = (Arc::clone(self.host()), self.client(), dest.as_ref().to_path_buf());
+        let (host, client, dest) = (Arc::clone(self.host()), self.client(), dest.to_path_buf());
         let Backups { workers, recorder, .. } = self.backups();
         let (task_recorder, (done, backup)) = (Arc::clone(recorder), pending(None));
         let task: ShardMain = Box::new(move |executor| {

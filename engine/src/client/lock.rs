@@ -521,6 +521,7 @@ impl Client {
     // -- internals
 
     /// Validates a lock name and a session. Returns the session's TTL in milliseconds.
+    #[inline(always)]
     fn check_lock(&self, name: &[u8], session: SessionKey) -> Result<u64> {
         self.check_open()?;
         check_name(name)?;

@@ -173,6 +173,7 @@ impl Client {
     }
 
     /// Returns the shard that owns `key`.
+    #[inline]
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
         self.shared.ring.owner_of_key(key)
     }
@@ -216,6 +217,7 @@ impl Client {
         self.shared.shards.iter().for_each(|shard| shard.kick());
     }
 
+    #[inline(always)]
     fn handle_of(&self, key: &[u8]) -> &Arc<ShardHandle> {
         &self.shared.shards[self.shard_of(key).index()]
     }

@@ -25,6 +25,7 @@ struct ShardViews {
 
 impl ShardViews {
     /// Prefetches the memory that reading `keys` will touch, and returns their pending reads.
+    #[inline]
     fn prefetch<'a>(&'a self, keyspace: Keyspace, keys: &[&'a [u8]]) -> Vec<PendingGet<'a>> {
         let start_get = |(key, state_index): (&&'a [u8], &usize)| {
             let (_, state, at) = &self.states[*state_index];
@@ -132,7 +133,7 @@ impl Client {
         for keys in keys.chunks(TOGETHER) {
             let views = self.views_of(keys);
             self.begin_reads(keyspace, keys)?;
-            for key in views.prefetch(keyspace, keys) {
+            for key in &views.prefetch(keyspace, keys) {
                 match live(key.get()?, || self.shared.clock.now()) {
                     Some(stored) if stored.kind == Kind::PIECES => {
                         self.with_assembled(key.state, keyspace, key.key, stored, &mut f)?
@@ -154,6 +155,7 @@ impl Client {
     }
 
     /// Loads the state of each key's shard, once per shard.
+    #[inline]
     fn views_of(&self, keys: &[&[u8]]) -> ShardViews {
         let mut views = ShardViews {
             states: Vec::with_capacity(keys.len().min(usize::from(self.shard_count()))),

@@ -350,6 +350,7 @@ impl Client {
     }
 
     /// Registers a snapshot, and fences each shard that has older commits in flight.
+    #[inline(always)]
     fn begin_snapshot(&self) -> Result<(Snapshot, Vec<Pending<()>>)> {
         if self.shared.follower.is_some() {
             // All shards have the same watermark.
@@ -377,6 +378,7 @@ impl Client {
     }
 
     /// Like [`Client::scan`], when the memtables are known to be sorted.
+    #[inline(always)]
     pub(super) fn scan_sorted(&self, snapshot: &Snapshot, range: ScanRange) -> Result<Scan> {
         snapshot.check_scan_intents(&range, &*self.shared.clock)?;
         // Register separately, so that the snapshot can be dropped before the scan.
@@ -410,6 +412,7 @@ impl Client {
         self.scan_sorted(snapshot, range)
     }
 
+    #[inline(always)]
     fn begin_scan(&self, range: ScanRange, view: RegisteredSnapshot) -> Result<Scan> {
         self.check_open()?;
         let assembler = self.assembler(range.keyspace);
@@ -428,6 +431,7 @@ impl Client {
         ValueAssembler { client: self.clone(), keyspace, values: Vec::new() }
     }
 
+    #[inline(always)]
     fn merged_scan(&self, range: ScanRange, view: &RegisteredSnapshot) -> Result<MergedScan<'static>> {
         let parts = self.shared.shards.iter().map(|handle| {
             let (state, at) = handle.view.at(view.at(handle.view.id));
@@ -449,8 +453,8 @@ impl Client {
         let version = self.shared.ring_version;
         let is_current =
             state.tables.runs().iter().flat_map(|run| run.tables()).all(|t| t.meta().ring_version == version);
-        let ring = Arc::clone(&self.shared.ring);
         (!is_current).then(|| -> OwnershipFilter<'static> {
+            let ring = Arc::clone(&self.shared.ring);
             Arc::new(move |key: &[u8]| ring.owner_of_key(key) == shard && is_in_group(&ring, keyspace, key))
         })
     }

@@ -363,6 +363,7 @@ impl Client {
     }
 
     /// Checks the session of an ephemeral write, including its secret.
+    #[inline]
     pub(super) fn check_session(&self, options: WriteOptions) -> Result<()> {
         match options.session {
             Some(session) => self.shared.sessions.check(session, self.now_ms()).map(drop).map_err(Error::Lock),

@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 
 use super::serve::{self, EpochStart, OpenDb};
 use super::threads::{OpenCommand, broadcast, stop_shards};
-use super::{RecoveredDb, commit_outcomes, lock_directory, recover_database};
+use super::{Opening, RecoveredDb, commit_outcomes, lock_directory, recover_database};
 use crate::report::RecoveryOutcome;
 use crate::shard::ShardHandle;
 use crate::shard::follower::{ApplyBatch, FollowerCommand};
@@ -141,53 +141,55 @@ pub(super) fn copied_replica_error(fs: &Arc<dyn Fs>) -> Error {
 impl FollowerDb {
     /// Recovers this replica from its tables. A replica keeps its shard count. It uses `time` once
     /// it is leader, and its readers use `read_clock`.
-    pub async fn open(
+    pub fn open(
         host: &Arc<dyn Host>,
         options: Options,
         time: Arc<dyn Clock>,
         read_clock: Arc<dyn Clock>,
-    ) -> Result<FollowerDb> {
-        if options.keep_log.is_some() {
-            return Err(Error::invalid("a replica keeps no log archive: the other replicas have the log"));
-        }
-        let options = Options { create_if_missing: false, ..options };
-        let clock = Arc::new(GroupClock { local: host.clock(), leader_time: Mutex::default() });
-        let mut db = recover_database(host, options, time, Some(Arc::clone(&clock) as Arc<dyn Clock>)).await?;
-        let timestamps = Arc::<Timestamps>::default();
-        let snapshots = Arc::new(Snapshots::new(Arc::clone(&timestamps)));
-        let readers = FollowerParams {
-            timestamps,
-            snapshots,
-            clock: read_clock,
-            requests: Arc::default(),
-            intents: Arc::default(),
-        };
-        let started = async {
-            let decided = commit_outcomes::resolve(&db.root, &mut db.home, &db.workers).await?;
-            Ok((decided, broadcast(&db.workers, |_, reply| OpenCommand::Follow(readers.clone(), reply)).await?))
-        };
-        match started.await {
-            Ok((decided, handles)) => {
-                let through = db.workers.iter().map(|shard| shard.opened.max_commit).max().unwrap_or_default();
-                let found = RecoveryOutcome { decided, resharded: None };
-                Ok(FollowerDb {
-                    host: Arc::clone(host),
-                    db,
-                    clock,
-                    found,
-                    through,
-                    is_consistent: planted(Canary::ShowUnevenTables),
-                    leader_time: None,
-                    readers,
-                    handles,
-                    unapplied: Vec::new(),
-                })
+    ) -> Opening<'_, FollowerDb> {
+        Box::pin(async move {
+            if options.keep_log.is_some() {
+                return Err(Error::invalid("a replica keeps no log archive: the other replicas have the log"));
             }
-            Err(error) => {
-                stop_shards(db.workers).await;
-                Err(error)
+            let options = Options { create_if_missing: false, ..options };
+            let clock = Arc::new(GroupClock { local: host.clock(), leader_time: Mutex::default() });
+            let mut db = recover_database(host, options, time, Some(Arc::clone(&clock) as Arc<dyn Clock>)).await?;
+            let timestamps = Arc::<Timestamps>::default();
+            let snapshots = Arc::new(Snapshots::new(Arc::clone(&timestamps)));
+            let readers = FollowerParams {
+                timestamps,
+                snapshots,
+                clock: read_clock,
+                requests: Arc::default(),
+                intents: Arc::default(),
+            };
+            let started = async {
+                let decided = commit_outcomes::resolve(&db.root, &mut db.home, &db.workers).await?;
+                Ok((decided, broadcast(&db.workers, |_, reply| OpenCommand::Follow(readers.clone(), reply)).await?))
+            };
+            match started.await {
+                Ok((decided, handles)) => {
+                    let through = db.workers.iter().map(|shard| shard.opened.max_commit).max().unwrap_or_default();
+                    let found = RecoveryOutcome { decided, resharded: None };
+                    Ok(FollowerDb {
+                        host: Arc::clone(host),
+                        db,
+                        clock,
+                        found,
+                        through,
+                        is_consistent: planted(Canary::ShowUnevenTables),
+                        leader_time: None,
+                        readers,
+                        handles,
+                        unapplied: Vec::new(),
+                    })
+                }
+                Err(error) => {
+                    stop_shards(db.workers).await;
+                    Err(error)
+                }
             }
-        }
+        })
     }
 
     pub fn options(&self) -> &Options {
@@ -298,10 +300,12 @@ impl FollowerDb {
 
     /// Starts serving, after [`FollowerDb::stop`]. New commits go into `entries`, which must already
     /// have a consumer.
-    pub async fn serve(self, start: CommitTs, entries: Arc<Proposer>) -> Result<OpenDb> {
-        let FollowerDb { host, db: RecoveredDb { lock, root, home, workers }, found, .. } = self;
-        let epoch_start = EpochStart { start, journal: None, found, entries: Some(entries) };
-        serve::serve(&host, &home.options, root, epoch_start, workers, lock).await
+    pub fn serve(self, start: CommitTs, entries: Arc<Proposer>) -> Opening<'static, OpenDb> {
+        Box::pin(async move {
+            let FollowerDb { host, db: RecoveredDb { lock, root, home, workers }, found, .. } = self;
+            let epoch_start = EpochStart { start, journal: None, found, entries: Some(entries) };
+            serve::serve(&host, &home.options, root, epoch_start, workers, lock).await
+        })
     }
 
     /// Shuts down without having become leader.

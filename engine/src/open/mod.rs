@@ -18,6 +18,7 @@ mod threads;
 
 use std::any::Any;
 use std::path::Path;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
@@ -39,6 +40,9 @@ use crate::shard::recover::ShardEnv;
 /// The lock on a database's directory.
 type DirLock = Box<dyn Any + Send + Sync>;
 
+/// Boxed, because each crate that polls an unboxed future compiles all of it again.
+type Opening<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
+
 /// A database whose shards are recovered. No new data has been written yet.
 struct RecoveredDb {
     lock: DirLock,
@@ -48,7 +52,11 @@ struct RecoveredDb {
 }
 
 /// Opens the database of a host, real or simulated.
-pub async fn open(host: &Arc<dyn Host>, options: Options) -> Result<OpenDb> {
+pub fn open(host: &Arc<dyn Host>, options: Options) -> Opening<'_, OpenDb> {
+    Box::pin(recover_and_serve(host, options))
+}
+
+async fn recover_and_serve(host: &Arc<dyn Host>, options: Options) -> Result<OpenDb> {
     let RecoveredDb { lock, root, mut home, mut workers } = recover_database(host, options, host.clock(), None).await?;
     match start_epoch(host, &mut home, &root, &mut workers).await {
         Ok(epoch_start) => serve::serve(host, &home.options, root, epoch_start, workers, lock).await,

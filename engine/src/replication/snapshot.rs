@@ -45,7 +45,7 @@ use corering_format::backup::BackupRoot;
 use corering_format::mirror_file::MirrorFile;
 use corering_raft::{Algorithm, Bootstrap, LogId, LogPin, Member, Members, RaftError, RaftGroup, ReplicaId};
 use corering_runtime::chunks::{CHUNK_LEN_MAX, ChunkStream};
-use corering_runtime::{Executor, Fs, Host};
+use corering_runtime::{Executor, Fs, Host, LocalFuture};
 
 use super::membership::with_learner;
 use super::snapshot_progress::SnapshotTransfer;
@@ -113,43 +113,45 @@ pub async fn fetch_snapshot(
 
 /// Like [`fetch_snapshot`], and reports progress to `transfer`. After an error, another call with
 /// the same `transfer` keeps the tables that are complete.
-pub async fn receive_snapshot(
-    host: &Arc<dyn Host>,
-    executor: &Rc<dyn Executor>,
+pub fn receive_snapshot<'a>(
+    host: &'a Arc<dyn Host>,
+    executor: &'a Rc<dyn Executor>,
     own_member: Member,
-    chunks: &mut dyn ChunkStream,
-    transfer: &SnapshotTransfer,
-) -> Result<ReceivedSnapshot> {
-    let suspended = transfer.suspended.lock().take();
-    let mut received = match suspended {
-        Some(suspended) => SnapshotTarget::resume(host, executor, suspended),
-        None => SnapshotTarget::begin(host, executor).await?,
-    };
-    let (fs, id) = (host.fs(), own_member.id);
-    let mut receiver = SnapshotReceiver { fs: &fs, chunks, transfer };
-    let mut next = receiver.request_plan(SnapshotRequest::Start(own_member)).await;
-    let mut plan = None;
-    let failure = loop {
-        match next {
-            Ok(Some(new)) => {
-                // After a failure here the directory no longer matches `received`, so the next
-                // attempt starts over.
-                received.plan(&new.image).await?;
-                next = receiver.fetch_tables(&mut received, &new.image).await;
-                plan = Some(new);
+    chunks: &'a mut dyn ChunkStream,
+    transfer: &'a SnapshotTransfer,
+) -> LocalFuture<'a, Result<ReceivedSnapshot>> {
+    Box::pin(async move {
+        let suspended = transfer.suspended.lock().take();
+        let mut received = match suspended {
+            Some(suspended) => SnapshotTarget::resume(host, executor, suspended),
+            None => SnapshotTarget::begin(host, executor).await?,
+        };
+        let (fs, id) = (host.fs(), own_member.id);
+        let mut receiver = SnapshotReceiver { fs: &fs, chunks, transfer };
+        let mut next = receiver.request_plan(SnapshotRequest::Start(own_member)).await;
+        let mut plan = None;
+        let failure = loop {
+            match next {
+                Ok(Some(new)) => {
+                    // After a failure here the directory no longer matches `received`, so the next
+                    // attempt starts over.
+                    received.plan(&new.image).await?;
+                    next = receiver.fetch_tables(&mut received, &new.image).await;
+                    plan = Some(new);
+                }
+                Ok(None) => {
+                    let Some(SnapshotPlan { log_id, members, image }) = plan else {
+                        break Error::invalid("the leader completed the snapshot transfer without sending a plan");
+                    };
+                    let lock = received.finish(&image).await?;
+                    return Ok(ReceivedSnapshot { host: Arc::clone(host), id, log_id, members, _lock: lock });
+                }
+                Err(error) => break error,
             }
-            Ok(None) => {
-                let Some(SnapshotPlan { log_id, members, image }) = plan else {
-                    break Error::invalid("the leader completed the snapshot transfer without sending a plan");
-                };
-                let lock = received.finish(&image).await?;
-                return Ok(ReceivedSnapshot { host: Arc::clone(host), id, log_id, members, _lock: lock });
-            }
-            Err(error) => break error,
-        }
-    };
-    *transfer.suspended.lock() = Some(received.suspend());
-    Err(failure)
+        };
+        *transfer.suspended.lock() = Some(received.suspend());
+        Err(failure)
+    })
 }
 
 /// The new replica's end of the connection.
@@ -232,44 +234,46 @@ pub async fn serve_snapshot(
 }
 
 /// Like [`serve_snapshot`], and reports progress to `transfer`.
-pub async fn send_snapshot(
-    client: &Client,
-    group: &Arc<dyn RaftGroup>,
-    executor: &Rc<dyn Executor>,
-    chunks: &mut dyn ChunkStream,
-    transfer: &SnapshotTransfer,
-) -> Result<ReplicaId> {
-    let mut carrier = TableCopier::new(Rc::clone(executor), client.clock());
-    let first = chunks.receive().await.map_err(send_error)?;
-    let SnapshotRequest::Start(member) = decode_request(&first)? else { return Err(unexpected_request()) };
-    let (id, before) = (member.id, group.status().members);
-    for _ in 0..ROUNDS_MAX {
-        // Pin the log first: the tables may contain more than the log id says, but never less.
-        let mut pin = group.pin_log();
-        let lent = SnapshotSource::capture(client)?;
-        if planted(Canary::PinLogLate) {
-            // Release the first pin.
-            pin.pinned_after = Arc::default();
-            executor.sleep(2 * POLL_INTERVAL).await;
-            pin = group.pin_log();
+pub fn send_snapshot<'a>(
+    client: &'a Client,
+    group: &'a Arc<dyn RaftGroup>,
+    executor: &'a Rc<dyn Executor>,
+    chunks: &'a mut dyn ChunkStream,
+    transfer: &'a SnapshotTransfer,
+) -> LocalFuture<'a, Result<ReplicaId>> {
+    Box::pin(async move {
+        let mut carrier = TableCopier::new(Rc::clone(executor), client.clock());
+        let first = chunks.receive().await.map_err(send_error)?;
+        let SnapshotRequest::Start(member) = decode_request(&first)? else { return Err(unexpected_request()) };
+        let (id, before) = (member.id, group.status().members);
+        for _ in 0..ROUNDS_MAX {
+            // Pin the log first: the tables may contain more than the log id says, but never less.
+            let mut pin = group.pin_log();
+            let lent = SnapshotSource::capture(client)?;
+            if planted(Canary::PinLogLate) {
+                // Release the first pin.
+                pin.pinned_after = Arc::default();
+                executor.sleep(2 * POLL_INTERVAL).await;
+                pin = group.pin_log();
+            }
+            if !client.is_leader() {
+                // The log may have advanced past entries that only the tables of a later open contain.
+                return Err(Error::Closed);
+            }
+            send_plan(&pin, &lent, chunks).await?;
+            let sent = send_tables(&**group, &lent, &carrier, chunks, transfer).await;
+            sent.inspect_err(|error| client.proposer().iter().for_each(|entries| entries.note_damage(error)))?;
+            drop(lent);
+            if group.retained_after() > pin.log_id.index {
+                carrier.raise_urgency();
+                continue;
+            }
+            add_learner(&**group, &**executor, &before, member).await?;
+            chunks.send(SnapshotReply::Complete.encode()).await.map_err(send_error)?;
+            return await_following(&**group, &**executor, &pin, id).await.map(|()| id);
         }
-        if !client.is_leader() {
-            // The log may have advanced past entries that only the tables of a later open contain.
-            return Err(Error::Closed);
-        }
-        send_plan(&pin, &lent, chunks).await?;
-        let sent = send_tables(&**group, &lent, &carrier, chunks, transfer).await;
-        sent.inspect_err(|error| client.proposer().iter().for_each(|entries| entries.note_damage(error)))?;
-        drop(lent);
-        if group.retained_after() > pin.log_id.index {
-            carrier.raise_urgency();
-            continue;
-        }
-        add_learner(&**group, &**executor, &before, member).await?;
-        chunks.send(SnapshotReply::Complete.encode()).await.map_err(send_error)?;
-        return await_following(&**group, &**executor, &pin, id).await.map(|()| id);
-    }
-    Err(Error::Busy { queue: "the leader writes faster than the new replica can receive its snapshot", limit: 0 })
+        Err(Error::Busy { queue: "the leader writes faster than the new replica can receive its snapshot", limit: 0 })
+    })
 }
 
 fn send_error(error: std::io::Error) -> Error {

@@ -66,6 +66,8 @@ fn time_key(class: u8, at_ms: u64, id: &[u8]) -> Vec<u8> {
     [&[class][..], &at_ms.to_be_bytes(), id].concat()
 }
 
+type StoreEdit<'f, H> = dyn FnMut(&mut Store<'_, '_, H>, &Tx<'_>) -> Result<()> + 'f;
+
 impl Namespace {
     /// Builds a call that changes the store, and creates it if necessary.
     pub fn call<H: Header, T: 'static>(
@@ -91,6 +93,17 @@ impl Namespace {
         tx: &mut Tx<'_>,
         f: impl FnOnce(&mut Store<'_, '_, H>, &Tx<'_>) -> Result<T>,
     ) -> Result<T> {
+        let mut f = Some(f);
+        let mut done = None;
+        self.edit(tx, &mut |store, tx| {
+            done = f.take().map(|f| f(store, tx)).transpose()?;
+            Ok(())
+        })?;
+        Ok(done.expect("a successful edit has run its closure"))
+    }
+
+    /// Not generic in the closure, so that it is compiled once and not for each call of a service.
+    fn edit<H: Header>(&self, tx: &mut Tx<'_>, f: &mut StoreEdit<'_, H>) -> Result<()> {
         tx.check_writable(Keyspace::DEFAULT)?;
         tx.edit_and_write(SERVICE_DATA, &self.index_key, TREES, |index, tx, writes| {
             let mut store = Store::open(self, tx, index, writes)?;

@@ -225,6 +225,11 @@ impl Tx<'_> {
         let has_stub = working.has_pages() && self.context.logs_edits && kind != Kind::PIECES;
         working.set_edits(has_stub.then_some(self.first_edit()));
         working.set_recording(has_stub);
+        if working.has_pages() {
+            let value_bytes = key.len() + value.as_ref().map_or(0, Vec::len);
+            let bytes = working.unwritten_bytes(key.len() + PAGE_KEY_TAIL) + value_bytes;
+            self.writes[at].reserve_last(working.unwritten_pages() + 1, bytes);
+        }
         self.write_pages(at, keyspace, key, working, Destination::LogAndMemory);
         if has_stub {
             value = Some(Stub { generation: working.generation(), edits: self.first_edit() }.encode().to_vec());

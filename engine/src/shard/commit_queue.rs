@@ -20,6 +20,9 @@ use super::view::ShardView;
 use crate::watch::feed::Feed;
 use crate::watch::listener::ListenerNotification;
 
+/// Bounds the memory that is reserved in vain when only a few of many waiters are released.
+const REPLIES_RESERVED_MAX: usize = 255;
+
 /// Number of waiters at the head of the queue that are searched for a thread that can flush.
 const FLUSHER_SEARCH_MAX: usize = 8;
 
@@ -200,6 +203,10 @@ impl ShardCore {
             visible = wrote.or(visible);
             moved |= wrote.is_some();
             if let Completion::Reply(reply) = completion {
+                if self.outbox.replies.is_empty() {
+                    // A flush usually releases all waiters.
+                    self.outbox.replies.reserve(1 + self.waiters.len().min(REPLIES_RESERVED_MAX));
+                }
                 self.outbox.replies.push((reply, Ok(wrote.unwrap_or(CommitTs::ZERO))));
             }
         }
@@ -311,6 +318,7 @@ impl ShardCore {
 
 /// Makes all commits up to `at` visible to watches and readers, and then queues the change
 /// listener's notification.
+#[inline]
 fn make_visible(
     feed: &mut Option<Box<Feed>>,
     view: &ShardView,

@@ -413,6 +413,7 @@ impl DerefMut for CoreGuard<'_> {
 }
 
 impl Drop for CoreGuard<'_> {
+    #[inline]
     fn drop(&mut self) {
         if std::thread::panicking() {
             let cause =

@@ -145,8 +145,13 @@ impl ShardCore {
 
     /// Checks whether the memtable can take a write while flushes are failing. Deletes may use
     /// twice the configured size, because they free space.
+    #[inline]
     pub(super) fn check_memory(&self, space: SpaceClass) -> std::result::Result<(), WriteRefusal> {
-        let Some(cause) = &self.flush_error else { return Ok(()) };
+        self.flush_error.as_ref().map_or(Ok(()), |cause| self.check_memory_without_flushes(space, cause))
+    }
+
+    #[cold]
+    fn check_memory_without_flushes(&self, space: SpaceClass, cause: &Error) -> std::result::Result<(), WriteRefusal> {
         let bytes_max = match space {
             SpaceClass::Ordinary => self.memtable_bytes,
             SpaceClass::Reserve => self.memtable_bytes.saturating_mul(2),

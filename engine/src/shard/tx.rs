@@ -420,15 +420,18 @@ impl<'a> Tx<'a> {
 
     /// Returns a generation that differs from all earlier ones of a key's collection, including
     /// those of this operation.
+    #[inline]
     pub(super) fn fresh_generation(&self) -> Generation {
         Generation { after: self.context.timestamps.last(), nth: self.written }
     }
 
+    #[inline]
     fn now(&self) -> &Now {
         self.now.get_or_init(|| self.context.clock.now())
     }
 
     /// The time of this operation's expiry checks, in wall-clock milliseconds since 1970.
+    #[inline]
     pub fn now_ms(&self) -> u64 {
         self.now().unix_ms
     }
@@ -529,6 +532,7 @@ impl<'a> Tx<'a> {
     }
 
     /// Returns the index of a key's shard among the locked shards.
+    #[inline(always)]
     pub(super) fn shard_index(&self, key: &[u8]) -> Result<usize> {
         let owner = self.context.ring.owner_of_key(key);
         self.shards
@@ -575,6 +579,7 @@ impl<'a> Tx<'a> {
 
     /// Returns the database's last commit timestamp. All later commits on the locked shards have a
     /// larger one.
+    #[inline]
     pub fn last_commit(&self) -> CommitTs {
         self.context.timestamps.last()
     }

@@ -15,6 +15,8 @@ use crate::write_batch::{Destination, RoutedOps, WriteBatch};
 
 /// Up to this many writes, a key is found by linear search.
 const LINEAR_SEARCH_MAX: usize = 12;
+/// Initial capacity for keys and values, so that a few small writes cause no reallocation.
+const INITIAL_BYTES: usize = 256;
 /// Initial capacity of the index. Each time it grows, all keys are rehashed.
 const INDEX_CAPACITY_MIN: usize = 4 * LINEAR_SEARCH_MAX;
 
@@ -49,6 +51,7 @@ impl WriteSet {
         self.batch.key_at(nth)
     }
 
+    #[inline]
     pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> Option<Op<'_>> {
         self.find(keyspace, key).map(|at| self.batch.at(at).change)
     }
@@ -100,6 +103,9 @@ impl WriteSet {
             if let Some(at) = (0..batch.plain_len()).find(|at| is(*at)) {
                 return (at, batch.replace(at, op));
             }
+            if batch.plain_len() == 0 {
+                batch.reserve(1, op.byte_len().max(INITIAL_BYTES));
+            }
             batch.push(op);
             if batch.plain_len() > LINEAR_SEARCH_MAX {
                 index.reserve(INDEX_CAPACITY_MIN, |at| hash_at(batch, *at, *seed));
@@ -119,6 +125,7 @@ impl WriteSet {
         }
     }
 
+    #[inline(always)]
     fn find(&self, keyspace: Keyspace, key: &[u8]) -> Option<usize> {
         let is = |at: usize| self.batch.key_at(at) == (keyspace, key);
         if self.index.is_empty() {
@@ -135,6 +142,7 @@ impl WriteSet {
         self.batch.routed_ops()
     }
 
+    #[inline]
     pub fn into_batch(self) -> WriteBatch {
         self.batch
     }

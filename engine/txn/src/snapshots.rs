@@ -4,6 +4,7 @@
 //! Guards: a version that a registered snapshot can read exists as long as the snapshot is
 //! registered, even after it expires. A snapshot evaluates expiry at the time of its registration.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
@@ -144,6 +145,7 @@ impl RegisteredSnapshot {
     }
 
     /// The newest commit that it may see.
+    #[inline]
     pub fn newest(&self) -> CommitTs {
         match &self.read_ts {
             ReadTimestamps::Global(at) => *at,
@@ -157,10 +159,10 @@ impl Drop for RegisteredSnapshot {
         let mut open = self.registry.open.lock();
         match &self.read_ts {
             ReadTimestamps::Global(at) => {
-                if let Some(same) = open.global.get_mut(at) {
-                    same.snapshots -= 1;
-                    if same.snapshots == 0 {
-                        open.global.remove(at);
+                if let Entry::Occupied(mut same) = open.global.entry(*at) {
+                    same.get_mut().snapshots -= 1;
+                    if same.get().snapshots == 0 {
+                        same.remove();
                     }
                 }
             }

@@ -29,6 +29,7 @@ impl Timestamps {
     }
 
     /// The highest timestamp allocated so far.
+    #[inline]
     pub fn last(&self) -> CommitTs {
         CommitTs(self.last.load(Ordering::SeqCst))
     }
@@ -45,6 +46,7 @@ impl Timestamps {
     }
 
     /// Allocates the next commit timestamp, after announcing it in `in_flight`.
+    #[inline]
     pub fn allocate(&self, in_flight: &InFlight) -> CommitTs {
         in_flight.announce(CommitTs(self.last.load(Ordering::SeqCst) + 1));
         CommitTs(self.last.fetch_add(1, Ordering::SeqCst) + 1)
@@ -71,6 +73,7 @@ impl Default for InFlight {
 
 impl InFlight {
     /// Only the shard calls this.
+    #[inline]
     fn announce(&self, at_least: CommitTs) {
         if self.floor.load(Ordering::SeqCst) == CommitTs::MAX.0 {
             self.floor.store(at_least.0, Ordering::SeqCst);
@@ -78,16 +81,19 @@ impl InFlight {
     }
 
     /// Sets the oldest commit still in flight, or `MAX`. Only the shard calls this.
+    #[inline]
     pub fn set_oldest(&self, oldest: CommitTs) {
         self.floor.store(oldest.0, Ordering::SeqCst);
     }
 
     /// The oldest commit that may be in flight, or `MAX`.
+    #[inline]
     pub fn oldest(&self) -> CommitTs {
         CommitTs(self.floor.load(Ordering::SeqCst))
     }
 
     /// Whether every commit up to `at`, which was read earlier, is visible on this shard.
+    #[inline]
     pub fn is_settled(&self, at: CommitTs) -> bool {
         self.floor.load(Ordering::SeqCst) > at.0
     }

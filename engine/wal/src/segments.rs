@@ -49,6 +49,7 @@ pub struct Segment {
 }
 
 impl Segment {
+    #[inline]
     pub fn end(&self) -> Lsn {
         self.base.advance(self.capacity)
     }

@@ -19,6 +19,7 @@ impl Watermarks {
         Watermarks { appended: end, written: end, durable: end, applied, trimmed }.checked()
     }
 
+    #[inline]
     fn checked(self) -> Watermarks {
         assert!(
             self.appended >= self.written
@@ -55,6 +56,7 @@ impl Watermarks {
         self.trimmed
     }
 
+    #[inline]
     pub fn set_appended(&mut self, to: Lsn) {
         assert!(to >= self.appended);
         *self = Watermarks { appended: to, ..*self }.checked();

@@ -239,7 +239,7 @@ impl Cluster {
         let (of_root, executor) = (Arc::clone(&groups), sim.executor("root"));
         drop(sim.spawn("root", async move {
             let open = async || Replica::open(Arc::clone(&host), options.clone(), of_root.root.raft.clone()).await;
-            let ended = of_root.follow_and_lead(&of_root.root, &executor, open).await;
+            let ended = of_root.follow_and_lead(&of_root.root, &executor, &|| Box::pin(open())).await;
             of_root.env.on_failure(GroupId::ROOT, Error::invalid(format!("{ended:?}")));
         }));
         loop {

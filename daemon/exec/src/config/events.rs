@@ -40,6 +40,7 @@ impl EventClasses {
         self.notifies() && self.has('x')
     }
 
+    #[inline]
     pub fn notifies_new(self) -> bool {
         self.notifies() && self.has('n')
     }

@@ -22,10 +22,12 @@ const NODE_SEED: u64 = 0x7669_7274_6e6f_6465; // "virtnode"
 
 /// Returns the part of a key that decides its shard, by the rule of Redis Cluster: the bytes
 /// between the first `{` and the next `}` if there are any, otherwise the whole key.
+#[inline]
 pub fn hash_tag(key: &[u8]) -> &[u8] {
-    if !may_have_open_brace(key) {
-        return key;
-    }
+    if may_have_open_brace(key) { between_braces(key) } else { key }
+}
+
+fn between_braces(key: &[u8]) -> &[u8] {
     let Some(open) = memchr(b'{', key) else { return key };
     let inner = &key[open + 1..];
     match memchr(b'}', inner) {
@@ -48,6 +50,7 @@ fn may_have_open_brace(key: &[u8]) -> bool {
     chunks.iter().any(has_brace) || !rest.is_empty() && key.last_chunk().map_or_else(|| rest.contains(&b'{'), has_brace)
 }
 
+#[inline]
 pub fn token_of(key: &[u8]) -> Token {
     Token(xxh3_64_with_seed(hash_tag(key), KEY_SEED))
 }
@@ -122,6 +125,7 @@ impl Ring {
         self.shards
     }
 
+    #[inline]
     pub fn owner(&self, token: Token) -> ShardId {
         if self.shards == 1 {
             return ShardId(0);

@@ -187,6 +187,7 @@ impl<'a> Edit<'a> {
     }
 
     /// Returns the resulting collection, with the pages that must be written.
+    #[inline]
     pub fn finish(self) -> WorkingCopy {
         let Edit { generation, trees, editor: TreeEditor { cache: mut pages, .. }, edits, is_changed } = self;
         if is_changed && trees.iter().all(|page| page.view().level() == 0) {

@@ -97,6 +97,7 @@ impl CollectionCache {
     }
 
     /// Records the commit of the operation that got this ticket.
+    #[inline]
     pub fn set_committed(&mut self, ticket: CacheTicket, commit: CommitTs) {
         if let Some(entry) = self.entries.iter_mut().rev().find(|entry| entry.ticket == ticket) {
             entry.commit = Some(commit);

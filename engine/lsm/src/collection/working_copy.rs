@@ -77,6 +77,7 @@ impl WorkingCopy {
         self.edits.as_ref().map(|edits| edits.last)
     }
 
+    #[inline]
     pub fn set_edits(&mut self, last: Option<u64>) {
         let Some(last) = last else { return self.edits = None };
         let edits = self.edits.get_or_insert_default();
@@ -84,6 +85,7 @@ impl WorkingCopy {
     }
 
     /// Turns the recording of changes as edit operations on or off.
+    #[inline]
     pub fn set_recording(&mut self, enabled: bool) {
         if let Some(edits) = &mut self.edits {
             edits.ops = enabled.then(|| edits.ops.take().unwrap_or_default());
@@ -95,6 +97,7 @@ impl WorkingCopy {
     }
 
     /// The operations recorded since the last write.
+    #[inline]
     pub fn ops(&self) -> &[u8] {
         self.edits.as_ref().and_then(|edits| edits.ops.as_ref()).map_or(&[], EditOpWriter::bytes)
     }
@@ -106,6 +109,7 @@ impl WorkingCopy {
 
     /// The current bytes of a page. `None` means unchanged since it was written; `Some(None)` means
     /// freed.
+    #[inline]
     pub fn page(&self, number: u64) -> Option<Option<&[u8]>> {
         if number != TOP {
             return self.pages.get(number).map(|page| page.map(Page::as_ref));
@@ -156,6 +160,7 @@ impl WorkingCopy {
     /// Prepares for an operation. `fresh` is a generation that no other collection under this key
     /// has; a collection without pages adopts it.
     #[must_use]
+    #[inline]
     pub fn begin(mut self, fresh: Generation) -> WorkingCopy {
         debug_assert!(self.is_written() || self.is_recording(), "all changes have been written");
         if self.pages.next == 0 {
@@ -202,12 +207,14 @@ impl WorkingCopy {
 
     /// Evicts pages until at most `pages_max` non-root pages remain. All changes must have been
     /// written.
+    #[inline]
     pub fn limit(&mut self, pages_max: usize) {
         self.pages.evict_to(pages_max);
     }
 
     /// Whether it is worth caching for the next operation: it has non-root pages, and no large
     /// entries in its roots.
+    #[inline]
     pub fn is_worth_keeping(&self) -> bool {
         self.pages.next > 0 && self.trees.iter().all(|page| page.view().byte_len() <= CACHED_PAGE_BYTES_MAX)
     }

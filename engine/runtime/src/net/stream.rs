@@ -226,6 +226,7 @@ impl Stream {
         }
     }
 
+    #[inline]
     fn take_left_over(&self, buf: &mut Vec<u8>) -> usize {
         let mut left_over = self.left_over.borrow_mut();
         if left_over.is_empty() {

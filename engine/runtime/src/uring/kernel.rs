@@ -128,6 +128,7 @@ impl UringQueue {
     }
 
     /// Whether the kernel supports multishot receives into provided buffers.
+    #[inline]
     pub fn supports_multishot_recv(&self) -> bool {
         // valgrind does not see kernel writes to provided buffers.
         let make = || if self.wait_method == WaitMethod::Poll { None } else { BufferRing::new(&self.io).ok() };

@@ -63,6 +63,7 @@ impl NetOp {
     }
 
     /// Receives into the spare capacity of `buf`, which must not be zero.
+    #[inline]
     pub fn receive(socket: &Rc<Socket>, buf: Vec<u8>) -> NetOp {
         assert!(buf.len() < buf.capacity(), "an empty receive would look like the end of the stream");
         NetOp::new(socket, NetOpKind::Receive { buf, received: 0 })
@@ -138,6 +139,7 @@ impl NetOp {
         }
     }
 
+    #[inline]
     pub fn needs_resubmit(&mut self) -> bool {
         if self.result == -libc::EINTR {
             return true;

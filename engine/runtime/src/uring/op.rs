@@ -17,6 +17,7 @@ pub enum Op {
 impl Op {
     /// Returns the next requests. They point into memory owned by the operation, which must stay
     /// untouched until all of them complete.
+    #[inline]
     pub fn requests(&mut self) -> LinkedRequests {
         match self {
             Op::File(op) => op.requests(),

@@ -123,6 +123,7 @@ impl Reactor {
     }
 
     /// Whether the kernel supports multishot receives into provided buffers.
+    #[inline]
     pub fn supports_multishot_recv(&self) -> bool {
         match &self.state.borrow().backend {
             Backend::Uring(ring) => ring.supports_multishot_recv(),
@@ -321,6 +322,7 @@ impl OpHandle {
 
 impl Slot {
     /// Registers the task's waker for the next event.
+    #[inline]
     fn register(&mut self, context: &mut Context<'_>) {
         match &mut self.waker {
             Some(waker) => waker.clone_from(context.waker()),

@@ -433,8 +433,12 @@ impl ShardCore {
         self.closing || self.view.is_poisoned()
     }
 
+    #[inline]
     pub(crate) fn refusal(&self) -> Option<Error> {
-        self.view.poisoned().or_else(|| self.closing.then_some(Error::Closed))
+        match self.view.poisoned() {
+            None if self.closing => Some(Error::Closed),
+            poisoned => poisoned,
+        }
     }
 
     fn run(&mut self, program: Box<dyn Program>, level: Durability) {

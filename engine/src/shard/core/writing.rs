@@ -199,6 +199,7 @@ impl ShardCore {
         ops.filter(|op| op.keyspace == CATALOG).for_each(|op| self.dropped_keyspaces.record(op.key, op.change.value()));
     }
 
+    #[inline(always)]
     fn log_wait_for(&mut self, appended: Appended, level: Durability) -> LogWait {
         let need = match level {
             Durability::Sync => {

@@ -31,6 +31,7 @@ impl Hold {
     }
 
     /// When the lock may go to another session: the end of the lease plus the margin.
+    #[inline]
     pub fn gone_ms(&self) -> u64 {
         self.lease_ms.map_or(u64::MAX, |lease| self.until_ms.saturating_add(margin_ms(lease)))
     }
@@ -130,6 +131,7 @@ impl Holds {
         }
     }
 
+    #[inline]
     pub fn get(&self, session: SessionId) -> Option<&HoldEntry> {
         match self {
             Holds::One(entry) if entry.hold.session == session => Some(entry),
@@ -187,6 +189,7 @@ impl Holds {
     }
 
     /// Inserts or replaces the hold of the entry's session.
+    #[inline]
     pub fn put(&mut self, entry: HoldEntry) {
         match self {
             Holds::None => *self = Holds::One(entry),
@@ -201,6 +204,7 @@ impl Holds {
         }
     }
 
+    #[inline]
     pub fn take(&mut self, session: SessionId) -> Option<HoldEntry> {
         match self {
             Holds::One(entry) if entry.hold.session == session => {

@@ -61,6 +61,7 @@ pub struct Guard {
 }
 
 /// Checks the length of a lock name.
+#[inline]
 pub fn check_name(name: &[u8]) -> Result<()> {
     match name.len() {
         0 => Err(Error::invalid("the lock's name is empty")),
@@ -69,6 +70,7 @@ pub fn check_name(name: &[u8]) -> Result<()> {
     }
 }
 
+#[inline]
 pub fn check_mode(mode: Mode) -> Result<()> {
     match mode {
         Mode::Exclusive | Mode::Shared => Ok(()),
@@ -88,6 +90,7 @@ pub fn check_lease(what: &str, time: Duration) -> Result<u64> {
 }
 
 /// Returns how long a hold can last after all contact with its session is lost.
+#[inline]
 pub fn max_hold_ms(ttl_ms: u64, lease_ms: Option<u64>) -> u64 {
     let longest = lease_ms.map_or(ttl_ms, |lease| lease.min(ttl_ms));
     longest + margin_ms(longest)
@@ -95,6 +98,7 @@ pub fn max_hold_ms(ttl_ms: u64, lease_ms: Option<u64>) -> u64 {
 
 /// Returns the extra time after a lease before the lock goes to another session. It allows for
 /// clock drift.
+#[inline]
 pub fn margin_ms(lease_ms: u64) -> u64 {
     (lease_ms / 100).max(50)
 }

@@ -114,6 +114,7 @@ impl Sessions {
         self.wake.set();
     }
 
+    #[inline]
     pub fn is_live(&self, id: SessionId, now_ms: u64) -> bool {
         self.all.read().get(&id).is_some_and(|session| session.is_live(now_ms))
     }
@@ -129,6 +130,7 @@ impl Sessions {
     }
 
     /// Checks that the session is live and the secret matches. Returns its TTL.
+    #[inline(always)]
     pub fn check(&self, key: SessionKey, now_ms: u64) -> Result<u64, LockError> {
         let live_ttl = |session: &Session| session.is_live(now_ms).then_some(session.ttl_ms);
         self.with(key, live_ttl)?.ok_or(LockError::NoSession { id: key.id })
@@ -294,6 +296,7 @@ fn is_live_at(deadline_ms: u64, now_ms: u64) -> bool {
 }
 
 impl Session {
+    #[inline]
     fn is_live(&self, now_ms: u64) -> bool {
         is_live_at(self.deadline_ms.load(Ordering::Acquire), now_ms)
     }

@@ -17,12 +17,14 @@ impl Log {
     }
 
     /// Everything before this LSN is durable, in this log or in the journal.
+    #[inline]
     pub fn secured(&self) -> Lsn {
         self.journaled.max(self.marks.durable())
     }
 
     /// Whether the journal can take the data that is not yet durable: it is small and all still in
     /// memory.
+    #[inline]
     pub(super) fn fits_journal(&self, secured: Lsn) -> bool {
         self.journal_part_max > 0
             && self.want_durable > self.want_logged

@@ -274,6 +274,7 @@ impl Log {
     }
 
     /// Whether a record of `payload_len` bytes would be accepted now.
+    #[inline]
     pub fn can_append(&mut self, payload_len: usize, space_class: SpaceClass) -> Result<(), AppendError> {
         let len = frame_len(payload_len + self.trailer_len);
         self.check_space(len, space_class)?;
@@ -358,6 +359,7 @@ impl Log {
         self.marks.appended()
     }
 
+    #[inline]
     fn slot_bytes(&self) -> usize {
         let slot = self.free_slots.last().map(|slot| slot.len()).or(self.open_batch.as_ref().map(|b| b.slot.len()));
         slot.map_or(0, |len| len - SLOT_BATCH_AT)

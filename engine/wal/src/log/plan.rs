@@ -89,6 +89,7 @@ impl FlushPlan {
 
 impl Log {
     /// Requests that the log become durable up to `end`, in its files or in the journal.
+    #[inline]
     pub fn want_durable(&mut self, end: Lsn) {
         self.want_durable = self.want_durable.max(end);
     }
@@ -102,7 +103,7 @@ impl Log {
     }
 
     /// The journal and log writes that are due.
-    #[inline]
+    #[inline(always)]
     pub fn pending_work(&self) -> PendingWork {
         let (durable, secured) = (self.marks.durable(), self.secured());
         let has_waiter = self.want_durable > secured;

@@ -16,15 +16,19 @@ use crate::segments::{PreallocatedSegment, Segment};
 /// deletes, each synced alone.
 const RESERVED_BYTES_MAX: u64 = 4 << 20;
 
-/// Bytes reserved for writes that free space, in a last segment of this capacity.
-fn reserved_bytes(capacity: u64) -> u64 {
-    (capacity / 2).min(RESERVED_BYTES_MAX)
+/// Bytes that a write of this class must leave free in a last segment of this capacity.
+fn reserved_bytes(capacity: u64, space_class: SpaceClass) -> u64 {
+    match space_class {
+        SpaceClass::Ordinary => (capacity / 2).min(RESERVED_BYTES_MAX),
+        SpaceClass::Reserve => 0,
+    }
 }
 
 impl Log {
     /// Checks that the segments can hold all unwritten data plus `len` bytes, with worst-case
     /// padding. The end of the last segment is reserved for writes that free space. Other writes
     /// wait until it is known whether another segment can be created.
+    #[inline(always)]
     pub(super) fn check_space(&mut self, len: usize, space_class: SpaceClass) -> Result<(), AppendError> {
         if self.disk_full.is_some() && space_class == SpaceClass::Ordinary && !self.draw_quota(len) {
             return Err(AppendError::NoSegment);
@@ -33,34 +37,33 @@ impl Log {
         // The open batch may grow to a full slot, and a large record is a batch of its own.
         let worst_len = batch_len(len).max(slot_bytes) as u64 + slot_bytes as u64;
         let worst_end = self.marks.appended().advance(worst_len);
-        let reserved = |capacity: u64| match space_class {
-            SpaceClass::Ordinary => reserved_bytes(capacity),
-            SpaceClass::Reserve => 0,
-        };
         let last = self.last_segment();
-        let last_end = last.end();
-        let reserved_here = if self.segments.preallocated.is_none() { reserved(last.capacity) } else { 0 };
-        if worst_end.advance(reserved_here) <= last_end {
+        let reserved =
+            if self.segments.preallocated.is_none() { reserved_bytes(last.capacity, space_class) } else { 0 };
+        if worst_end.advance(reserved) <= last.end() {
             return Ok(());
         }
+        self.check_next_segment(len, worst_end, space_class)
+    }
+
+    /// The rest of [`Log::check_space`], for data up to `worst_end` that may not fit into the last segment.
+    #[inline(never)]
+    fn check_next_segment(&mut self, len: usize, worst_end: Lsn, space_class: SpaceClass) -> Result<(), AppendError> {
         if self.replication.is_some() {
             return Ok(());
         }
         // All unwritten data may have to go into the preallocated segment.
         let waiting = worst_end.bytes_since(self.marks.written());
-        if self
-            .segments
-            .preallocated
-            .as_ref()
-            .is_some_and(|preallocated| waiting + reserved(preallocated.capacity) <= preallocated.capacity)
-        {
+        if self.segments.preallocated.as_ref().is_some_and(|preallocated| {
+            waiting + reserved_bytes(preallocated.capacity, space_class) <= preallocated.capacity
+        }) {
             return Ok(());
         }
         self.min_preallocated_bytes = self.min_preallocated_bytes.max(waiting + waiting.min(RESERVED_BYTES_MAX));
         let tight_end = self.marks.appended().advance(batch_len(len) as u64 + batch_len(0) as u64);
         match (&self.preallocation_error, space_class) {
             (None, _) => Err(AppendError::Full),
-            (Some(_), SpaceClass::Reserve) if tight_end <= last_end => Ok(()),
+            (Some(_), SpaceClass::Reserve) if tight_end <= self.last_segment().end() => Ok(()),
             (Some(_), SpaceClass::Reserve | SpaceClass::Ordinary) => Err(AppendError::NoSegment),
         }
     }
