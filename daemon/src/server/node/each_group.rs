@@ -56,6 +56,11 @@ fn name_in(element: &[u8]) -> Option<Vec<u8>> {
     .map(<[u8]>::to_vec)
 }
 
+/// Whether the first field of a reply to `FUNCTION STATS`, `running_script`, is set.
+fn shows_running_script(stats: &[u8]) -> bool {
+    elements(stats).get(1).is_some_and(|running| decode(running) != Value::Null)
+}
+
 fn sum(replies: &[Vec<u8>]) -> i64 {
     replies.iter().filter_map(|reply| decode(reply).as_integer()).sum()
 }
@@ -90,10 +95,9 @@ impl Routing<'_> {
                 self.note_caching(request.arg(2));
                 return Ok(false);
             }
-            "script|kill" | "function|kill" => {
-                let all = self.root.thread.node.groups.slot_map().ranges().iter().copied().map(GroupId::of).collect();
-                return Ok(self.ask_any(all, request).await);
-            }
+            // A script runs at the leader of its keys. If no group has one, the root group replies.
+            "script|kill" | "function|kill" => return Ok(self.ask_any(request, |_| true).await),
+            "function|stats" => return Ok(self.ask_any(request, shows_running_script).await),
             _ => return Ok(false),
         }
         Ok(true)
@@ -159,10 +163,13 @@ impl Routing<'_> {
         Ok(replies)
     }
 
-    /// Passes on the first reply that is no error, and returns whether there was one.
-    async fn ask_any(&mut self, groups: Vec<GroupId>, request: Request<'_>) -> bool {
+    /// Passes on the first group's reply that is no error and is wanted. Returns whether there was one.
+    async fn ask_any(&mut self, request: Request<'_>, is_wanted: fn(&[u8]) -> bool) -> bool {
+        let groups = Vec::from_iter(self.root.thread.node.groups.slot_map().ranges().iter().copied().map(GroupId::of));
         for group in groups {
-            if let Ok((reply, _)) = self.ask(group, request).await {
+            if let Ok((reply, _)) = self.ask(group, request).await
+                && is_wanted(&reply)
+            {
                 self.session.reply().raw(&reply);
                 return true;
             }
