@@ -26,7 +26,6 @@ build() {
         RUSTFLAGS="-Zsanitizer=address -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
 -Cllvm-args=-sanitizer-coverage-trace-compares -Cdebug-assertions=yes -Coverflow-checks=yes -Ccodegen-units=16" \
-        CARGO_PROFILE_RELEASE_LTO=off \
         cargo build --release --target "$host" --target-dir "$target_dir" -p corering-fuzz --features libfuzzer --bin fuzz
 }
 

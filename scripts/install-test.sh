@@ -34,6 +34,8 @@ done
 address=$(readelf --dyn-syms --wide "$libdir/libcorering.so" | awk '$8 ~ /^corering_open(@|$)/ { print $2 }')
 addr2line -i -e "$(realpath "$libdir/libcorering.so")" "$address" | grep -q 'ffi/src/db.rs:[1-9]' || { say "no line information for corering_open"; exit 1; }
 
+if nm --demangle "$libdir/libcorering.so" | grep -E ' (raft|protobuf)::'; then say "the library contains raft-rs"; exit 1; fi
+
 # A failed installation leaves nothing behind, whether it fails while staging files or while copying them.
 mkdir "$work/failed" && touch "$work/failed/share"
 for tool in false ar; do

@@ -17,7 +17,7 @@ lint_features() {
         return 1
     }
     if cargo tree -p corering-ffi --edges normal --prefix none | grep '^protobuf '; then
-        echo "lint: the C library must be built without the feature raft-rs" >&2
+        echo "lint: the C library alone, as in the wheel, must build without the feature raft-rs" >&2
         return 1
     fi
 }

@@ -39,7 +39,7 @@ END
 
 package_deb() {
     command -v dpkg-shlibdeps > /dev/null || { echo "package: run apt-get install dpkg-dev first" >&2; exit 1; }
-    [ -n "${CORERING_BUILT:-}" ] || bash scripts/build.sh
+    [ -n "${CORERING_BUILT:-}" ] || CARGO_PROFILE_RELEASE_DEBUG=line-tables-only bash scripts/build.sh
     local tree=$work/corering share=$work/corering/usr/share symbols=$work/corering-dbgsym/usr libdir binaries file id libraries
     libdir=/usr/lib/$(dpkg-architecture --query DEB_HOST_MULTIARCH)
     DESTDIR=$tree PREFIX=/usr LIBDIR=$libdir INCLUDEDIR=/usr/include SYSCONFDIR=/etc sh scripts/install.sh install > /dev/null
