@@ -129,10 +129,8 @@ impl ShardCore {
         let notify = config.server.as_ref().map(|server| server.listener.evicting(keys.collect()));
         let reply = Reply::new(move |done| notify.filter(|_| done.is_ok()).map_or((), |notify| notify()));
         self.enqueue_waiter(need, Some(commit), reply);
-        // No caller waits for this commit, so the shard's tasks must write it.
-        let pending = self.pending_io();
-        self.outbox.kick_flusher |= pending.log;
-        self.outbox.kick_journal |= pending.journal;
+        // No caller waits for this commit.
+        self.start_pending_io();
         Some(freed)
     }
 }

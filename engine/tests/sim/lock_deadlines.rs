@@ -1,15 +1,20 @@
-//! The deadlines of locks, on the simulated clock: how soon a deadlock is broken, and how long a
-//! lease lasts.
+//! The deadlines of locks, on the simulated clock: how soon a deadlock is broken or a waiter is
+//! served, and how long a lease lasts.
 
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use corering_engine::{Acquire, Client, Engine, Error, LockError, LockHandle, Mode, NewSession, SessionKey, Wait};
+use corering_engine::{
+    Acquire, Client, Durability, Engine, Error, Keyspace, LockError, LockHandle, Mode, NewSession, SessionKey, Wait,
+    WriteOptions,
+};
 use corering_simulator::Sim;
+use futures_lite::future::or;
 
 use crate::bulk_load::{options, simulate, with_engine};
 use crate::support::for_each_seed;
 
+const MOMENT: Duration = Duration::from_millis(100);
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -85,4 +90,60 @@ fn a_lease_lasts_from_its_last_renewal_and_a_released_one_is_never_lost() {
             with_engine(&host, options(2), body).await
         })
     });
+}
+
+/// What lets a waiter have its lock. None of these asks for a sync of its own.
+#[derive(Clone, Copy, Debug)]
+enum Cause {
+    Release(Durability),
+    LeaseEnds,
+    WaiterAheadTimesOut,
+}
+
+async fn hand_over(sim: &Sim, client: Client, cause: Cause) -> Result<(), String> {
+    const FREE_AFTER_MS: u64 = 1500;
+    let (timer, clock, free_after) = (sim.executor("timer"), sim.host().clock(), Duration::from_millis(FREE_AFTER_MS));
+    let mut sessions = Vec::new();
+    for _ in 0..3 {
+        sessions.push(new_session(&client, HOUR).await);
+    }
+    let [holder, ahead, waiter] = sessions[..] else { unreachable!() };
+    let shared = |session, wait| Acquire { mode: Mode::Shared, ..request(session, wait) };
+    let hold = match cause {
+        Cause::Release(_) => request(holder, Wait::No),
+        Cause::LeaseEnds => Acquire { lease: Some(free_after), ..request(holder, Wait::No) },
+        Cause::WaiterAheadTimesOut => shared(holder, Wait::No),
+    };
+    client.acquire(b"lock", hold).await.unwrap();
+    let began_ms = clock.monotonic_ms();
+    let _ahead = matches!(cause, Cause::WaiterAheadTimesOut)
+        .then(|| client.acquire(b"lock", request(ahead, Wait::Ms(FREE_AFTER_MS))));
+    let granted = client.acquire(b"lock", shared(waiter, Wait::AsLongAsTheSession));
+    let release = async {
+        // The first unsynced write wakes the shard's flusher, and those in the next second do not.
+        timer.sleep(free_after - MOMENT).await;
+        let unsynced = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
+        client.put(Keyspace(0), b"lock", b"in the same shard", unsynced).await.unwrap();
+        timer.sleep(MOMENT).await;
+        if let Cause::Release(level) = cause {
+            client.release(LockHandle { name: b"lock", session: holder, token: None }, Some(level)).await.unwrap();
+        }
+        timer.sleep(3 * MOMENT).await;
+        panic!("{cause:?}: no grant {} ms after the lock became free", clock.monotonic_ms() - began_ms - FREE_AFTER_MS)
+    };
+    or(granted, release).await.unwrap();
+    Ok(())
+}
+
+#[test]
+fn a_waiter_gets_its_lock_at_once_whatever_frees_it() {
+    let releases = [Durability::None, Durability::Interval(HOUR)].map(Cause::Release);
+    for cause in [Cause::LeaseEnds, Cause::WaiterAheadTimesOut].into_iter().chain(releases) {
+        for_each_seed(0..2, |seed| {
+            simulate(seed, async |sim, host| {
+                with_engine(&host, options(2), async |engine: &Engine| hand_over(sim, engine.client(), cause).await)
+                    .await
+            })
+        });
+    }
 }

@@ -639,6 +639,13 @@ impl ShardCore {
         }
         wants
     }
+
+    /// Has the shard's tasks do the journal and log writes that are due, when no caller will.
+    pub(in crate::shard) fn start_pending_io(&mut self) {
+        let pending = self.pending_io();
+        self.outbox.kick_flusher |= pending.log;
+        self.outbox.kick_journal |= pending.journal;
+    }
 }
 
 /// Returns the class of log space that a write may use. Deletes, with their transaction's outcome

@@ -58,7 +58,15 @@ impl ShardCore {
             let pending = self.dequeue_lock_waiter(at);
             match (is_live, capacity) {
                 (false, _) => self.refuse_lock_request(pending, LockError::NoSession { id: hold.session }),
-                (true, Ok(())) => self.grant(lock_id, hold, pending),
+                (true, Ok(())) => {
+                    let before = self.pending_io();
+                    self.grant(lock_id, hold, pending);
+                    // The waiter asked for a flush when it began to wait, and does not ask again.
+                    // A synced release shares its own flush with the grant.
+                    if !before.log && !before.journal {
+                        self.start_pending_io();
+                    }
+                }
                 (true, Err(cause)) => {
                     let reply = pending.reply;
                     self.refuse_unlogged(cause, move |error| reply.complete(Err(error)));
