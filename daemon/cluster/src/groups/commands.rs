@@ -189,6 +189,13 @@ fn check_quorums(node: &Node, leaving: NodeId) -> Result<(), String> {
     weak.map_or(Ok(()), |(group, _)| Err(format!("group {group} would stop without node {leaving}")))
 }
 
+/// Whether the balancer will take a group's replica from a drained node: another node can take it,
+/// or has just become a voter in its place.
+fn will_leave(drained: NodeId, voters: &[NodeId], active: &[NodeId], replicas: usize) -> bool {
+    let other_voters = voters.iter().filter(|voter| **voter != drained).count();
+    other_voters >= replicas || active.iter().any(|node| !voters.contains(node))
+}
+
 /// Drains a node in the root group, then waits until the others have taken over all that they can.
 pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let (groups, status) = (&node.groups, node.group.status());
@@ -202,7 +209,8 @@ pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let (view, number) = (await_leaders(groups)?, target.node);
     let (layout, count) = (groups.layout(&view), view.replica_count(number));
     let mut held = view.groups.values().filter(|group| group.members.contains(number));
-    if held.clone().any(|group| layout.active().any(|other| !group.members.voters.contains(&other))) {
+    let (active, replicas) = (Vec::from_iter(layout.active()), groups.policy(&view).replicas);
+    if held.clone().any(|group| will_leave(number, &group.members.voters, &active, replicas)) {
         check_space(groups, &view)?;
         return Err(Refusal::Wait(format!("{IN_PROGRESS}node {number} has {count} replicas left")));
     }
@@ -239,4 +247,19 @@ pub(crate) fn check_removal(node: &Node, member: &Member) -> Result<(), String> 
         return Err("some groups have not reported their members".to_owned());
     }
     check_quorums(node, leaving)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drain_waits_through_every_step_of_a_move() {
+        let nodes = |numbers: &[u16]| Vec::from_iter(numbers.iter().copied().map(NodeId));
+        let waits = |voters, active| will_leave(NodeId(4), &nodes(voters), &nodes(active), 3);
+        assert!(waits(&[0, 1, 4], &[0, 1, 2]), "before the move");
+        assert!(waits(&[0, 1, 2, 4], &[0, 1, 2]), "the target votes");
+        assert!(waits(&[0, 1, 2], &[0, 1, 2]), "the source has lost its vote, but is still a member");
+        assert!(!waits(&[0, 1, 4], &[0, 1]), "no node can take the replica");
+    }
 }
