@@ -14,6 +14,6 @@ static inline int backend_is(const char *name)
 static inline int has_directory(void) { return backend_is("directory") || backend_is("shared"); }
 
 /* Each of several groups has its own versions, and its own order of changes (docs/connect.md). */
-static inline int has_groups(void) { return backend_is("grown"); }
+static inline int has_groups(void) { return backend_is("grown") || backend_is("three-grown"); }
 
 #endif

@@ -19,10 +19,10 @@ import redis
 
 T = TypeVar("T")
 
-#: What the `db` fixture is: directory, shared, server, cluster, or grown: one node with four groups.
+#: What the `db` fixture is: directory, shared, server, cluster, grown (one node with four groups) or three-grown.
 BACKEND = os.environ.get("CORERING_TEST_BACKEND", "directory")
 #: Each of several groups has its own versions, and its own order of changes (docs/connect.md).
-ONE_GROUP = BACKEND != "grown"
+ONE_GROUP = not BACKEND.endswith("grown")
 _SMALL = ["--shards", "2", "--memtable-bytes", "1mb", "--segment-bytes", "1mb"]
 
 
@@ -132,3 +132,24 @@ def grown(path: Path) -> Iterator[Server]:
             output = tool("cluster", subcommand, "--url", f"redis://{node.address}")
         assert "4 groups" in output
         yield node
+
+
+@contextlib.contextmanager
+def three_grown(path: Path) -> Iterator[Cluster]:
+    """Three nodes with two groups. Each node leads one of them or the root group."""
+
+    def start(home: Path, *flags: object) -> Server:
+        return Server(home, "--groups-per-node", 0, "--failover", 1500, *flags)
+
+    with cluster(path, start) as nodes:
+        first = nodes.nodes[0]
+        url = ["--url", f"redis://{first.address}"]
+        for arguments in ["grow"], ["split", "0"], ["balance"]:
+            tool("cluster", *arguments, *url)
+
+        def idle_nodes() -> set[int]:
+            return {0, 1, 2} - {group["leader"] for group in first.command("CLUSTER", "STATUS")["groups"]}
+
+        (idle,) = until(lambda: found if len(found := idle_nodes()) == 1 else None)
+        tool("cluster", "lead", idle, *url)
+        yield nodes

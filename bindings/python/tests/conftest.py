@@ -9,7 +9,7 @@ from typing import Any
 import corering
 import pytest
 
-from .backends import BACKEND, Server, cluster, grown
+from .backends import BACKEND, Server, cluster, grown, three_grown
 
 #: Small sizes, so that tests reach sealed memtables and several segments.
 SMALL: dict[str, Any] = {
@@ -34,6 +34,8 @@ def db(tmp_path: Path) -> Iterator[corering.Database]:
             opened = corering.connect(stack.enter_context(contextlib.closing(Server(path))).url)
         elif BACKEND == "grown":
             opened = corering.connect(stack.enter_context(grown(path)).url)
+        elif BACKEND == "three-grown":
+            opened = corering.connect(stack.enter_context(three_grown(path)).url)
         else:
             assert BACKEND == "cluster"
             nodes = stack.enter_context(cluster(path))

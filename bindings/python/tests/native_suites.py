@@ -11,7 +11,7 @@ from typing import Union
 import pytest
 import redis
 
-from .backends import BACKEND, Cluster, Server, cluster, grown
+from .backends import BACKEND, Cluster, Server, cluster, grown, three_grown
 
 BUILT = Path(os.environ["CORERING_TEST_PROGRAMS"])
 
@@ -46,6 +46,8 @@ def test_suite(name: str, tmp_path: Path) -> None:
                     served[path] = servers.enter_context(cluster(home))
                 elif BACKEND == "grown" and path not in served:
                     served[path] = servers.enter_context(grown(home))
+                elif BACKEND == "three-grown" and path not in served:
+                    served[path] = servers.enter_context(three_grown(home))
                 if name == "cursors.c.test" and served:
                     seed_collections(served[path].url)
                 elif name == "cursors.c.test":
@@ -54,7 +56,7 @@ def test_suite(name: str, tmp_path: Path) -> None:
                     writer.kill()
                 print(served[path].url if served else BACKEND, file=program.stdin, flush=True)
             elif line == "connected\n":
-                if isinstance(nodes := served[path], Cluster):
+                if BACKEND == "cluster" and isinstance(nodes := served[path], Cluster):
                     nodes.fail_over()
                 print("go", file=program.stdin, flush=True)
         assert program.wait() == 0 and path

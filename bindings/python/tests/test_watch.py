@@ -102,7 +102,7 @@ def test_ephemeral_and_sequential_keys(db: corering.Database) -> None:
 def test_asyncio_watches(tmp_path: Path) -> None:
     async def main() -> None:
         async with await aio.open(tmp_path, **SMALL) as db:
-            seen = []
+            seen: list[bytes | None] = []
 
             async def follow() -> None:
                 async with db.watch(prefix=b"k") as watch:

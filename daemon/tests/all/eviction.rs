@@ -106,7 +106,8 @@ fn maxmemory_bounds_the_databases_without_their_own_limit() {
     client.ok("CONFIG SET maxmemory-policy allkeys-lru");
     client.ok("SELECT 1");
     for list in 0..100 {
-        client.integer(&format!("RPUSH list{list}{}", format!(" {}", "e".repeat(100)).repeat(200)));
+        let push = format!("RPUSH list{list}{}", format!(" {}", "e".repeat(100)).repeat(200));
+        server.assert_soon_if_grown("the new policy applies", || client.cmd(&push).as_integer() == Some(200));
     }
     // Each of four groups may stay below its share by a list.
     let lowest = if server.is_grown() { 900_000 } else { 950_000 };
@@ -180,8 +181,7 @@ fn a_write_that_is_larger_than_the_limit_fails_and_evicts_nothing() {
     assert_eq!(client.integer(&format!("EVAL return(#ARGV[1]) 0 {large}")), 100_000);
     assert_eq!((client.integer("DBSIZE"), client.integer("STRLEN k00000")), (50, 994));
     // Each group has its share of the limit.
-    let groups = if server.is_grown() { 4 } else { 1 };
-    client.ok(&format!("SET fits {}", &large[..90_000 / groups]));
+    client.ok(&format!("SET fits {}", &large[..90_000 / server.groups()]));
 }
 
 #[test]

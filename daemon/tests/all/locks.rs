@@ -175,7 +175,7 @@ fn a_bound_session_ends_with_its_connection_unless_it_is_taken_over() {
         until("the grace period is over", || info_len(&mut other, "grace", "holders") == 0);
         assert_eq!(info_len(&mut other, command, "holders"), 1, "{command}");
         other.ok(&format!("SESSION.CLOSE {id} {secret}"));
-        server.after_session_end("its lock is free", || info_len(&mut other, command, "holders") == 0);
+        server.assert_soon_if_grown("its lock is free", || info_len(&mut other, command, "holders") == 0);
     }
     // The session follows the connection that bound it last, on any shard's thread.
     for _ in 0..4 {
@@ -528,7 +528,7 @@ fn info_and_list_commands_describe_locks_and_sessions() {
         let id = field(&all.as_array().unwrap()[0], "id").as_bytes().unwrap().to_vec();
         b.ok(&format!("SESSION.KILL {}", String::from_utf8(id).unwrap()));
         for command in ["LOCK.INFO jobs:1", "LOCK.INFO jobs:2"] {
-            server.after_session_end(command, || b.cmd(command) == Value::Null);
+            server.assert_soon_if_grown(command, || b.cmd(command) == Value::Null);
         }
     }
 }

@@ -154,7 +154,7 @@ fn ephemeral_keys_end_with_their_session_and_sequential_keys_increase() {
     watcher.cmd("KEY.WATCH e");
     client.ok(&format!("SESSION.CLOSE {id} {secret}"));
     for key in keys.iter().map(String::as_str).chain(["e", "changed", "theirs"]) {
-        server.after_session_end(key, || other.cmd(&format!("GET {key}")) == Value::Null);
+        server.assert_soon_if_grown(key, || other.cmd(&format!("GET {key}")) == Value::Null);
     }
     assert_eq!(other.text("GET ordinary"), "2");
     assert_eq!(other.integer("DBSIZE"), 2);

@@ -8,6 +8,7 @@ pub mod dialogue;
 pub mod endpoint;
 pub mod redis;
 pub mod server;
+pub mod topology;
 
 pub use client::Client;
 #[allow(unused_imports)]

@@ -6,6 +6,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use super::Client;
+use super::topology::{self, Role, Topology};
 
 /// A startup or shutdown that takes longer has failed.
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -27,61 +28,16 @@ pub struct Server {
     dir: PathBuf,
     /// The temporary directory, if the server owns one. Removed on drop.
     _home: Option<tempfile::TempDir>,
-    /// The other node of its cluster, and the reservation of their ports.
-    cluster: Option<(Option<Box<Server>>, std::net::TcpListener)>,
+    topology: Option<Topology>,
 }
 
 impl Server {
-    /// Starts a server in a new temporary directory. If `CORERING_TEST_ROLE` is `leader` or
-    /// `follower`, it is a cluster node with that role. With `grown`, it is a node with four groups.
+    /// Starts a server in a new temporary directory. With `CORERING_TEST_ROLE`, it is a cluster node
+    /// with that [`Role`].
     pub fn start(flags: &[&str]) -> Server {
-        match std::env::var("CORERING_TEST_ROLE").as_deref() {
-            Ok("leader") => Server::start_node(flags, false),
-            Ok("follower") => Server::start_node(flags, true),
-            Ok("grown") => Server::start_node(&[flags, &["--groups-per-node", "4"]].concat(), false),
-            _ => Server::standalone(flags),
-        }
-    }
-
-    fn start_node(flags: &[&str], is_follower: bool) -> Server {
-        let (reserved, ports) = super::cluster::reserve_ports();
-        let (first, second) = (ports[0].1.to_string(), ports[1].1.to_string());
-        let is_address = |flag: &str| is_follower && matches!(flag, "--unixsocket" | "--metrics");
-        let is_kept = |at: &usize| !is_address(flags[*at]) && !is_address(flags[at.saturating_sub(1)]);
-        let mut own: Vec<&str> = (0..flags.len()).filter(is_kept).map(|at| flags[at]).collect();
-        own.extend(["--cluster-port", &first]);
-        // The Unix socket needs no TLS.
-        let socket = std::env::temp_dir().join(format!("corering-test-{first}.sock"));
-        let value_of =
-            |flags: &[&str], name| flags.iter().position(|flag| *flag == name).map(|at| flags[at + 1].to_owned());
-        if value_of(&own, "--unixsocket").is_none() {
-            own.extend(["--unixsocket", socket.to_str().unwrap()]);
-        }
-        let leader = Server::standalone(&own);
-        let run = |subcommand| {
-            Command::new(env!("CARGO_BIN_EXE_corering"))
-                .args(["cluster", subcommand, "--socket", &value_of(&own, "--unixsocket").unwrap()])
-                .envs(value_of(flags, "--requirepass").map(|password| ("CORERING_REQUIREPASS", password)))
-                .output()
-                .unwrap()
-        };
-        let started = run("start");
-        let printed = String::from_utf8_lossy(&started.stdout);
-        let invitation = printed.split_whitespace().skip_while(|word| *word != "--join").nth(1);
-        let invitation = invitation.unwrap_or_else(|| panic!("no cluster was started: {started:?}"));
-        super::until("it leads", || is_follower || leader.log_text().contains("now the leader"));
-        if flags.contains(&"--groups-per-node") {
-            ["grow", "balance"].map(run).iter().for_each(|output| assert!(output.status.success(), "{output:?}"));
-        }
-        let (mut server, other) = match is_follower {
-            true => (
-                Server::standalone(&[flags, &["--cluster-port", &second, "--join", invitation]].concat()),
-                Some(Box::new(leader)),
-            ),
-            false => (leader, None),
-        };
-        let _ = std::fs::remove_file(&socket);
-        server.cluster = Some((other, reserved));
+        let Some(role) = Role::from_env() else { return Server::standalone(flags) };
+        let (mut server, topology) = topology::start(role, flags);
+        server.topology = Some(topology);
         server
     }
 
@@ -153,7 +109,7 @@ impl Server {
                     log,
                     dir: dir.to_path_buf(),
                     _home: None,
-                    cluster: None,
+                    topology: None,
                 });
             }
             if let Some(status) = child.try_wait().unwrap() {
@@ -173,7 +129,7 @@ impl Server {
 
     /// The server that runs this one's key commands.
     pub fn leader(&self) -> &Server {
-        self.cluster.as_ref().and_then(|(leader, _)| leader.as_deref()).unwrap_or(self)
+        self.topology.as_ref().filter(|it| it.role == Role::Follower).map_or(self, |it| &it.other_nodes[0])
     }
 
     pub fn is_follower(&self) -> bool {
@@ -181,16 +137,20 @@ impl Server {
     }
 
     pub fn is_node(&self) -> bool {
-        self.cluster.is_some()
+        self.topology.is_some()
     }
 
     pub fn is_grown(&self) -> bool {
         self.dir.join("groups/00000").exists()
     }
 
-    /// Asserts an effect of the end of a lock session. With several groups, it follows a moment later.
+    pub fn groups(&self) -> usize {
+        self.topology.as_ref().map_or(1, |topology| topology.role.groups())
+    }
+
+    /// Asserts an effect that reaches several groups a moment later, such as that of a session's end.
     #[track_caller]
-    pub fn after_session_end(&self, what: &str, mut condition: impl FnMut() -> bool) {
+    pub fn assert_soon_if_grown(&self, what: &str, mut condition: impl FnMut() -> bool) {
         if self.is_grown() { super::until(what, condition) } else { assert!(condition(), "{what}") }
     }
 

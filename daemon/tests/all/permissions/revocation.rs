@@ -171,6 +171,6 @@ fn tracking_reports_only_permitted_keys() {
     admin.ok("SET cart:1 v");
     // The client gets no more invalidations for the key, so the server invalidates its whole cache.
     let received = pushes(&mut user).unwrap() + &pushes(&mut user).unwrap();
-    let groups = if server.is_grown() { 5 } else { 1 };
+    let groups = if server.is_grown() { server.groups() + 1 } else { 1 };
     assert!((1..=groups).any(|count| received == ">2\r\n$10\r\ninvalidate\r\n_\r\n".repeat(count)), "{received}");
 }
