@@ -9,16 +9,16 @@ build:
 help:
 	@sed -n 's/^#: //p' $(MAKEFILE_LIST)
 
-#: make             build the daemon and the libraries in release mode; about ten minutes the first time
+#: make             build the daemon and the libraries in release mode
 #: make install     install the build; variables: PREFIX (/usr/local), LIBDIR, INCLUDEDIR, SYSCONFDIR, DESTDIR
 #: make uninstall   remove the installed files, except for a modified configuration
 #: make deb         build Debian packages into dist/; likewise `wheel`, `sdist` and `crates`; `image` builds a Docker image
-#: make run         serve ./corering-data on 127.0.0.1:6380, with the release build if it exists, else a build without LTO
+#: make run         serve ./corering-data on 127.0.0.1:6380, with the release build if it exists, else one that builds sooner
 #: make check       check formatting and lints of uncommitted changes, or of changes since BASE=main~3
 #: make t           test one crate: P=engine; optional name filter F=torn and test binary T=lib|sim|real|all
 #: make quick       test the engine, daemon and C library, skipping slow tests; run it before each commit
 #: make test        build and run all tests; installs their dependencies with apt-get, or lists the missing ones
-#: make soak        run the README's commands in a fresh clone, test the packages, then new seeds, fuzzing and failovers for MINUTES=60
+#: make soak        run the long tests, then new seeds for MINUTES=60; PARTS="upgrade growth" selects from scripts/soak.sh
 #: make lint        check formatting and lints of the whole repository
 #: make references  regenerate include/corering.h and docs/{commands,settings,metrics}.md from the code
 #: make sim         run the deterministic simulation of the engine on all cores: SEEDS=0..20000
@@ -44,7 +44,7 @@ test:
 
 MINUTES ?= 60
 soak:
-	bash scripts/soak.sh $(MINUTES)
+	bash scripts/soak.sh $(MINUTES) $(PARTS)
 
 SIZE ?= quick
 bench:

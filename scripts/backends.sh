@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Runs the C, C++ and Python suites against other backends than a directory, after `make test` has built them.
-# Usage: bash scripts/backends.sh [shared] [server] [cluster] [grown] [partitions]
+# Usage: bash scripts/backends.sh part|whole [shared] [server] [cluster] [grown] [three-grown] [partitions] (default: all)
 #
+# `make test` runs a part, and `make soak` the whole.
 # PYTHON: an interpreter with the package and the tests' dependencies. `partitions` needs user namespaces.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -9,9 +10,14 @@ target=${CARGO_TARGET_DIR:-$PWD/target}
 python=${PYTHON:-$target/python-test/clean/bin/python}
 built=$target/backends
 export CORERING_TEST_SERVER=$target/debug/corering CORERING_TEST_PROGRAMS=$built PYTHONDONTWRITEBYTECODE=1
-[ $# -gt 0 ] || set -- shared server cluster grown partitions
+case ${1:-} in
+    part) tests=(tests/native_suites.py::test_suite\[{basic.c,services.cpp}.test\] tests/test_{transactions,watch}.py -k "not bank") ;;
+    whole) tests=(tests/native_suites.py) && for file in bindings/python/tests/test_*.py; do tests+=("${file#bindings/python/}"); done ;;
+    *) echo "usage: backends.sh part|whole [backend ...]" >&2; exit 2 ;;
+esac
+shift
+[ $# -gt 0 ] || set -- shared server cluster grown three-grown partitions
 
-bash scripts/cargo.sh build "corering corering-ffi"
 mkdir -p "$built"
 ln -sf "$target/debug/libcorering.so" "$built/libcorering.so.0"
 cc -shared -fPIC -D_GNU_SOURCE -Iinclude bindings/c/tests/backend.c -o "$built/backend.so"
@@ -26,10 +32,11 @@ cd bindings/python
 pytest=("$python" -m pytest -q -p no:cacheprovider)
 status=0
 for backend; do
+    echo "backends: $backend"
     if [ "$backend" = partitions ]; then
         unshare --map-root-user --net "${pytest[@]}" tests/partitions.py || status=1
     else
-        CORERING_TEST_BACKEND=$backend "${pytest[@]}" tests/native_suites.py tests/test_*.py || status=1
+        CORERING_TEST_BACKEND=$backend "${pytest[@]}" "${tests[@]}" || status=1
     fi
 done
 exit $status

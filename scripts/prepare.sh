@@ -30,8 +30,9 @@ has_hiredis() { [ -e /usr/include/hiredis/hiredis.h ]; }
 has_postgres() { compgen -G "${CORERING_TEST_POSTGRES:-/usr/lib/postgresql/*/bin}/initdb" > /dev/null; }
 has_exporter() { has_program prometheus-redis-exporter; }
 
-# mkfs is in sbin, which is not on an ordinary user's PATH.
-has_mkfs() { PATH=$PATH:/usr/sbin:/sbin command -v "mkfs.$1" > /dev/null 2>&1; }
+# sbin is not on an ordinary user's PATH.
+has_in_sbin() { PATH=$PATH:/usr/sbin:/sbin command -v "$1" > /dev/null 2>&1; }
+has_mkfs() { has_in_sbin "mkfs.$1"; }
 
 # Columns: check, Debian package, purpose.
 needs() {
@@ -58,6 +59,8 @@ has_program redis-server |redis-server   |the comparison of replies with Redis
 has_hiredis              |libhiredis-dev |a C Redis client
 has_exporter             |prometheus-redis-exporter |the Redis exporter test
 has_postgres             |postgresql     |the example of two-phase commit
+has_in_sbin ip           |iproute2       |the upgrade and growth runs of `make soak`
+has_in_sbin nft          |nftables       |the same
 has_mkfs ext4            |e2fsprogs      |the tests on full and failing disks, where mounting is permitted
 has_mkfs xfs             |xfsprogs       |the disk tests on copy-on-write file systems
 has_mkfs btrfs           |btrfs-progs    |the disk tests on copy-on-write file systems
@@ -160,6 +163,13 @@ for peer in redis-7.4 redis-8.8 valkey-9.1; do
     fi
     [ -x "$place/bin/$program" ] || echo "SKIPPED $peer: it needs micromamba and conda-forge" | tee -a "${CORERING_TEST_SKIPS:-/dev/null}"
 done
+
+# Without nextest, the Rust tests run one program at a time. Building it from source takes longer than it saves.
+tools=${CARGO_TARGET_DIR:-$PWD/target}/nextest-conda
+if ! PATH=$PATH:$tools/bin cargo nextest --version > /dev/null 2>&1 && has_program micromamba; then
+    say "installing cargo-nextest"
+    micromamba create --yes --quiet --prefix "$tools" --override-channels --channel conda-forge cargo-nextest > /dev/null || true
+fi
 
 # Report problems that no package fixes now, before they fail a hundred tests.
 if [ "$(cat /proc/sys/kernel/io_uring_disabled 2> /dev/null || echo 0)" = 2 ]; then

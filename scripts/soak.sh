@@ -1,17 +1,24 @@
 #!/usr/bin/env bash
-# Tests that take too long for `make test`. Usage: bash scripts/soak.sh MINUTES [readme] [packages] [clients] [migration] [groups] [seeds] (default: all)
+# Tests that take too long for `make test`. Usage: bash scripts/soak.sh MINUTES [part ...] (default: all)
 #
-# readme  runs the README's commands verbatim in a fresh clone of HEAD, with no time limit.
-# clients runs Cluster and Sentinel clients through 100 failovers, and job queue workers through 20; then the
-#         C, C++ and Python suites against every backend.
-# packages builds every package from source, and installs and runs it in a clean root or environment.
-# migration moves five million keys from a live Redis and a live Valkey, and times their import.
-# groups  simulates a million transactions and 1,000 splits under faults, and a crash at each write of a split and a move.
-# seeds   repeats rounds of new seeds, fuzzing, crash tests, real-disk tests and failovers. No round starts after MINUTES.
+# readme      runs the README's commands verbatim in a fresh clone of HEAD, with no time limit.
+# packages    builds every package from source, and installs and runs it in a clean root or environment.
+# clients     runs Cluster and Sentinel clients through 100 failovers, and job queue workers through 20.
+# backends    runs the C, C++ and Python suites against every backend.
+# topologies  runs the daemon's suites on a follower, on Paxos, and on one and three grown nodes.
+# failovers   checks through 1,000 failovers that each command takes effect once, and runs the long tests of groups.
+# migration   moves five million keys from a live Redis and a live Valkey, and times their import.
+# upgrade     upgrades a cluster of release 0.1.0 node by node under load. It needs root.
+# growth      grows a cluster to five nodes and shrinks it again, under load and faults. It needs root.
+# groups      simulates a million transactions and 1,000 splits under faults, and a crash at each write of a split and a move.
+# seeds       repeats rounds of new seeds, fuzzing, crash tests, real-disk tests and failovers. No round starts after MINUTES.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-minutes=${1:?usage: soak.sh MINUTES [readme] [packages] [clients] [migration] [groups] [seeds]}
+parts=(readme packages clients backends topologies failovers migration upgrade growth groups seeds)
+usage="usage: soak.sh MINUTES [part ...]; the parts are: ${parts[*]}"
+minutes=${1:?$usage}
 shift
+target=${CARGO_TARGET_DIR:-$PWD/target}
 
 say() { echo "soak: $*"; }
 
@@ -61,7 +68,6 @@ soak_readme() (
 soak_packages() { bash scripts/package-test.sh; }
 
 soak_clients() (
-    target=${CARGO_TARGET_DIR:-$PWD/target}
     python=${CORERING_PYTHON_WORK:-$PWD/target/python-test}/clean/bin/python
     # These steps build the daemon and install the clients.
     bash scripts/test.sh python node
@@ -71,21 +77,66 @@ soak_clients() (
     for file in cluster_clients.test.mjs bullmq.soak.mjs slot_port.soak.mjs; do node --test "$target/node-test/$file"; done
     (cd daemon/tests/redis_py && CORERING_TEST_ROLE=grown "$python" -m pytest -q -p no:cacheprovider test_programs.py)
     CORERING_TEST_ROLE=grown node --test "$target/node-test/bullmq.test.mjs"
-    PYTHON=$python bash scripts/backends.sh
 )
+
+soak_backends() {
+    bash scripts/test.sh prepare python
+    PYTHON=${CORERING_PYTHON_WORK:-$PWD/target/python-test}/clean/bin/python bash scripts/backends.sh whole
+}
+
+soak_topologies() {
+    bash scripts/prepare.sh
+    bash scripts/topologies.sh whole
+}
+
+soak_failovers() {
+    export NEXTEST_PROFILE=soak
+    WALKS=20000 bash scripts/cargo.sh test corering-raft --lib random_walk
+    CORERING_TEST_FAILOVERS=1000 bash scripts/cargo.sh test corering --test all --test anchor -- cluster_exactly_once
+    bash scripts/cargo.sh test corering --test all --test anchor -- --ignored group_operations group_restore cluster_group_clients
+}
 
 soak_migration() (
     bash scripts/prepare.sh
-    cargo build --release -p corering
+    bash scripts/build.sh
     # shellcheck source=scripts/test-env.sh
     . scripts/test-env.sh
-    python3 scripts/migration-soak.py "${CARGO_TARGET_DIR:-$PWD/target}/release/corering" 5000000
+    python3 scripts/migration-soak.py "$target/release/corering" 5000000
 )
+
+# Runs a script of benches/server, whose nodes have network namespaces of their own.
+run_in_namespaces() {
+    if [ "$(id -u)" != 0 ] || ! type ip nft > /dev/null 2>&1; then
+        say "$1 needs root, iproute2 and nftables" >&2
+        return 1
+    fi
+    PYTHONDONTWRITEBYTECODE=1 "${PYTHON:-python3}" "benches/server/$1" "${@:2}"
+}
+
+soak_upgrade() {
+    local commit=2d3b80d
+    local source=$target/released-$commit
+    bash scripts/prepare.sh
+    bash scripts/build.sh
+    if [ ! -x "$source/target/release/corering" ]; then
+        mkdir -p "$source"
+        git archive "$commit" | tar -x -C "$source"
+        (cd "$source" && CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_DEBUG=false cargo build --locked --release -p corering --target-dir target)
+    fi
+    run_in_namespaces upgrade_users.py "$source/target/release/corering"
+    run_in_namespaces upgrade.py "$source/target/release/corering"
+}
+
+soak_growth() {
+    bash scripts/prepare.sh
+    bash scripts/build.sh
+    run_in_namespaces growth.py
+}
 
 # The long variants of the groups' simulations need an optimised build. Usage: simulate_groups SEEDS [filters]
 simulate_groups() {
-    SIM_SEEDS=$1 CARGO_PROFILE_QUICK_DEBUG_ASSERTIONS=true CARGO_PROFILE_QUICK_OVERFLOW_CHECKS=true \
-        cargo test --profile quick -p corering-groups --lib -- "${@:2}"
+    SIM_SEEDS=$1 CARGO_PROFILE_RELEASE_DEBUG_ASSERTIONS=true CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS=true \
+        cargo test --release --target-dir "$target/checked" -p corering-groups --lib -- "${@:2}"
 }
 
 soak_groups() {
@@ -94,17 +145,8 @@ soak_groups() {
 }
 
 soak_seeds() {
-    local until=$((SECONDS + minutes * 60)) first skipped
+    local until=$((SECONDS + minutes * 60)) first
     export NEXTEST_PROFILE=soak
-    WALKS=20000 bash scripts/cargo.sh test corering-raft --lib random_walk
-    CORERING_TEST_FAILOVERS=1000 bash scripts/cargo.sh test corering --test all --test anchor -- cluster_exactly_once
-    CORERING_TEST_ROLE=follower bash scripts/cargo.sh test corering --test all --test anchor
-    bash scripts/cargo.sh test corering --test all --test anchor -- --ignored group_operations group_restore
-    mapfile -t skipped < <(sed '/^#/d; s/^/--skip\n/' scripts/grown-differences.txt)
-    CORERING_TEST_ROLE=grown bash scripts/cargo.sh test corering --test all --test anchor -- "${skipped[@]}" \
-        {blocking,client_pause,dumps,eviction,field_expiry,locks,migrate,pipelines,pubsub,revocation,scripts,streams,tracking,transactions,watch}:: \
-        services::{atomicity,commands}::
-    bash scripts/cargo.sh test corering --test all --test anchor -- --ignored cluster_group_clients
     bash scripts/cargo.sh test corering-peers --test smoke -- --ignored
     while :; do
         first=$((RANDOM * 32768 + RANDOM))
@@ -121,11 +163,12 @@ soak_seeds() {
     done
 }
 
-[ $# != 0 ] || set -- readme packages clients migration groups seeds
-for part in "$@"; do
-    case $part in
-        readme | packages | clients | migration | groups | seeds) "soak_$part" ;;
-        *) echo "usage: soak.sh MINUTES [readme] [packages] [clients] [migration] [groups] [seeds]" >&2; exit 2 ;;
-    esac
+[ $# != 0 ] || set -- "${parts[@]}"
+for part; do
+    [[ " ${parts[*]} " == *" $part "* ]] || { echo "$usage" >&2; exit 2; }
 done
-say passed
+for part; do
+    began=$SECONDS
+    "soak_$part"
+    say "$part passed in $((SECONDS - began)) s"
+done

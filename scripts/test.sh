@@ -19,6 +19,7 @@ mkdir -p "$logs"
 [ "${CI:-}" != true ] || export CARGO_INCREMENTAL=0
 # Engines that run concurrently each lock memory for their io_uring rings.
 ulimit -S -l "$(ulimit -H -l)" 2> /dev/null || true
+export PYTEST_ADDOPTS="${PYTEST_ADDOPTS:-} --durations=20"
 # Each check that cannot run here adds a line "SKIPPED name: reason".
 export CORERING_TEST_SKIPS=$logs/skipped
 : > "$CORERING_TEST_SKIPS"
@@ -37,6 +38,9 @@ step_rust() { bash scripts/cargo.sh test all --tests && bash scripts/cargo.sh te
 # The wheel links the engine of the development build, with its assertions.
 export MATURIN_PEP517_ARGS="--profile dev --features extension,development"
 step_python() { build_debug && CORERING_TEST_SERVER=$target/debug/corering sh scripts/python-test.sh; }
+step_topologies() { bash scripts/topologies.sh part; }
+# This step uses the package from the step `python`.
+step_backends() { build_debug && bash scripts/backends.sh part shared server cluster three-grown; }
 step_node() { build_debug && CORERING_TEST_SERVER=$target/debug/corering bash scripts/node-test.sh; }
 step_readme() {
     build_debug && "${PYTHON:-python3}" scripts/readme-test.py && "${PYTHON:-python3}" scripts/manual-test.py
@@ -50,7 +54,11 @@ step_surface() {
             --python "$target/python-test/clean/bin/python"
 }
 # Builds the C library as shipped, and the instruction counter. Only `make soak` builds the daemon in the release profile.
-build_release() { cargo build --release -p corering-ffi -p corering-benches --lib --bin count; }
+# The engine has the daemon's raft-rs, as in `make`. The library's own crate gets line tables, to test their installation.
+build_release() {
+    cargo build --release -p corering-ffi -p corering-benches --lib --bin count --features corering-engine/raft-rs \
+        --config 'profile.release.package.corering-ffi.debug = "line-tables-only"'
+}
 step_install() {
     local mixed=$target/install-test
     build_debug && build_release && mkdir -p "$mixed" &&
@@ -58,7 +66,7 @@ step_install() {
 }
 # Instruction counts for the stages of a put and a get. They do not depend on machine load.
 step_count() { build_release && "$target/release/count" | awk '{ print } /^SKIPPED/ { print >> ENVIRON["CORERING_TEST_SKIPS"] }'; }
-all_steps=(prepare format scripts advisories build clippy rust python node readme released surface install count)
+all_steps=(prepare format scripts advisories build clippy rust topologies python backends node readme released surface install count)
 
 steps=("$@")
 summary=()
@@ -144,6 +152,8 @@ for step in "${steps[@]}"; do
     fi
 done
 
+slowest=$(for step in "${steps[@]:0:passed+failed}"; do awk -f scripts/slowest-tests.awk "$logs/$step.log"; done | sort -rn | sed 20q)
+[ -z "$slowest" ] || printf '== the slowest tests\n%s\n' "$slowest"
 echo "== summary"
 printf '%s\n' "${summary[@]}"
 sort -u "$CORERING_TEST_SKIPS"

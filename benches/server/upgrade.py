@@ -58,7 +58,8 @@ async def upgrade(program: Path, servers: Servers, _: Outcome) -> str:
     for node in range(NODES):
         await servers.until(servers.leader)
         servers.servers[node].terminate()
-        assert await asyncio.to_thread(servers.servers[node].wait, READY_S) == 0, f"node {node} did not stop cleanly"
+        status = await asyncio.to_thread(servers.servers[node].wait, READY_S)
+        assert status == 0, f"node {node} exited with status {status}"
         servers.program = programs[node] = program
         servers.start(node)
         await servers.until(partial(servers.ask, node, PORT, "SET", "probe", 1))
