@@ -96,8 +96,8 @@ impl Routing<'_> {
                 return Ok(false);
             }
             // A script runs at the leader of its keys. If no group has one, the root group replies.
-            "script|kill" | "function|kill" => return Ok(self.ask_any(request, |_| true).await),
-            "function|stats" => return Ok(self.ask_any(request, shows_running_script).await),
+            "script|kill" | "function|kill" => return self.ask_about_script(request, |_| true).await,
+            "function|stats" => return self.ask_about_script(request, shows_running_script).await,
             _ => return Ok(false),
         }
         Ok(true)
@@ -163,18 +163,28 @@ impl Routing<'_> {
         Ok(replies)
     }
 
-    /// Passes on the first group's reply that is no error and is wanted. Returns whether there was one.
-    async fn ask_any(&mut self, request: Request<'_>, is_wanted: fn(&[u8]) -> bool) -> bool {
+    /// Passes on the first group's reply that is wanted, or else a refusal to kill a script. Returns
+    /// whether there was either.
+    async fn ask_about_script(
+        &mut self,
+        request: Request<'_>,
+        is_wanted: fn(&[u8]) -> bool,
+    ) -> Result<bool, CommandError> {
         let groups = Vec::from_iter(self.root.thread.node.groups.slot_map().ranges().iter().copied().map(GroupId::of));
+        let mut refusal = None;
         for group in groups {
-            if let Ok((reply, _)) = self.ask(group, request).await
-                && is_wanted(&reply)
-            {
-                self.session.reply().raw(&reply);
-                return true;
+            match self.ask(group, request).await {
+                Ok((reply, _)) if is_wanted(&reply) => {
+                    self.session.reply().raw(&reply);
+                    return Ok(true);
+                }
+                Err(error) if [&b"BUSY "[..], b"UNKILLABLE "].iter().any(|code| error.as_bytes().starts_with(code)) => {
+                    refusal.get_or_insert(error);
+                }
+                _ => {}
             }
         }
-        false
+        refusal.map_or(Ok(false), Err)
     }
 
     /// With `default_count`, the reply has the first `COUNT` elements by name.
