@@ -113,7 +113,7 @@ fn maxmemory_bounds_the_databases_without_their_own_limit() {
     let lowest = if server.is_grown() { 900_000 } else { 950_000 };
     until("the size is at the limit", || (lowest..=1_000_000).contains(&info(&mut client, "maxmemory_used")));
     assert!(client.integer("DBSIZE") < 50 && info(&mut client, "evicted_keys") > 1000);
-    server.leader().client().ok("CONFIG RESETSTAT");
+    server.all_nodes().for_each(|node| node.client().ok("CONFIG RESETSTAT"));
     client.ok("SELECT 2");
     assert_eq!((client.integer("DBSIZE"), info(&mut client, "evicted_keys")), (1, 0));
 }

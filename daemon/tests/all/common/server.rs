@@ -132,6 +132,10 @@ impl Server {
         self.topology.as_ref().filter(|it| it.role == Role::Follower).map_or(self, |it| &it.other_nodes[0])
     }
 
+    pub fn all_nodes(&self) -> impl Iterator<Item = &Server> {
+        std::iter::once(self).chain(self.topology.iter().flat_map(|topology| &topology.other_nodes))
+    }
+
     pub fn is_follower(&self) -> bool {
         self.leader().port != self.port
     }
