@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use corering_engine::backup::restore_on;
 use corering_engine::runtime::{Host, OpenMode};
-use corering_engine::{Durability, Engine, Error, Keyspace, Options, RestoreOptions, WriteOptions};
+use corering_engine::{
+    Durability, Engine, Error, Keyspace, Options, RestoreOptions, WatchKeys, WatchOptions, WriteOptions,
+};
 use corering_simulator::{CrashKind, Sim};
 
 const KS: Keyspace = Keyspace::DEFAULT;
@@ -212,4 +214,33 @@ fn two_closes_at_once_both_return() {
         result.unwrap_or_else(|stop| panic!("seed {seed}: {stop}"));
         sim.power_off();
     }
+}
+
+/// A compaction, like a pause or a close, moves the log from a large segment to a small one, with an empty batch.
+#[test]
+fn the_archive_and_watches_read_across_a_log_that_was_shrunk() {
+    let sim = Sim::new(0);
+    let host = sim.host();
+    let run = async {
+        let large = Options { segment_bytes: 4 << 20, memtable_bytes: 1 << 20, ..options(1) };
+        let engine = Engine::open_on(Arc::clone(&host), large).await.unwrap();
+        let (client, start) = (engine.client(), engine.backup_async("image").await.unwrap().at);
+        for _ in 0..30 {
+            client.put(Keyspace(1), b"large", &vec![7; 100_000], WriteOptions::default()).await.unwrap();
+        }
+        engine.close_async().await.unwrap();
+        let engine = Engine::open_on(Arc::clone(&host), options(1)).await.unwrap();
+        let files = || host.fs().list(Path::new("shard-0000/wal")).unwrap();
+        let before = files();
+        engine.compact_async().await.unwrap();
+        assert_ne!(files(), before, "the log has changed its segments");
+        write(&host, &engine, &sim, 1..20).await;
+        let from = WatchOptions { from: Some(start), ..WatchOptions::default() };
+        let watch = engine.client().watch(KS, WatchKeys::Prefix(b"key:".to_vec()), from).unwrap();
+        let first = watch.next().await.unwrap();
+        assert_eq!(&*first.changes[0].key, b"key:1");
+        engine.close_async().await.unwrap();
+        assert_eq!(newest_at(&sim, None, 0).await, 19);
+    };
+    sim.block_on(run).unwrap();
 }

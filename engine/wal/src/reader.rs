@@ -72,25 +72,31 @@ impl LogReader {
         self.at
     }
 
-    /// Reads the next batch.
+    /// Reads the next batch that has records. A log that leaves a segment early writes an empty one.
     pub async fn next(&mut self) -> Result<ReadOutcome<'_>> {
-        while self.ranges.front().is_some_and(|range| self.at >= range.end) {
-            self.ranges.pop_front();
-            if let Some(next) = self.ranges.front() {
-                self.at = next.segment.base;
-                self.clear_buffer();
+        let header = loop {
+            while self.ranges.front().is_some_and(|range| self.at >= range.end) {
+                self.ranges.pop_front();
+                if let Some(next) = self.ranges.front() {
+                    self.at = next.segment.base;
+                    self.clear_buffer();
+                }
             }
-        }
-        if self.ranges.is_empty() {
-            return Ok(ReadOutcome::End);
-        }
-        if !self.fill_buffer(BATCH_HEADER_LEN).await? {
-            return Ok(ReadOutcome::Gone);
-        }
-        let header = match decode_header(self.unread()) {
-            DecodedHeader::Valid(header) if self.is_expected(&header) => header,
-            DecodedHeader::Valid(_) | DecodedHeader::NeverWritten | DecodedHeader::Unreadable => {
+            if self.ranges.is_empty() {
+                return Ok(ReadOutcome::End);
+            }
+            if !self.fill_buffer(BATCH_HEADER_LEN).await? {
                 return Ok(ReadOutcome::Gone);
+            }
+            match decode_header(self.unread()) {
+                DecodedHeader::Valid(header) if self.is_expected(&header) && header.is_empty() => {
+                    self.at = header.end();
+                    self.clear_buffer();
+                }
+                DecodedHeader::Valid(header) if self.is_expected(&header) => break header,
+                DecodedHeader::Valid(_) | DecodedHeader::NeverWritten | DecodedHeader::Unreadable => {
+                    return Ok(ReadOutcome::Gone);
+                }
             }
         };
         if !self.fill_buffer(header.len()).await? || !verify_body(&header, &self.unread()[..header.len()]) {
@@ -107,11 +113,7 @@ impl LogReader {
 
     fn is_expected(&self, header: &BatchHeader) -> bool {
         let end = self.ranges.front().map_or(Lsn::ZERO, |range| range.end);
-        header.lsn == self.at
-            && header.db_id == self.id.db_id
-            && header.shard == self.id.shard
-            && header.end() <= end
-            && !header.is_empty()
+        header.lsn == self.at && header.db_id == self.id.db_id && header.shard == self.id.shard && header.end() <= end
     }
 
     fn unread(&self) -> &[u8] {
