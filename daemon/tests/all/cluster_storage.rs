@@ -151,6 +151,28 @@ fn a_replica_with_a_corrupt_table_is_rebuilt_from_a_healthy_one() {
     assert!((0..KEYS).all(|n| has_value(&cluster, n, LEN)), "{}", cluster.logs());
 }
 
+#[test]
+fn check_finds_a_flipped_bit_in_the_raft_log() {
+    let mut cluster = Cluster::new(&[]);
+    call(&cluster, &["SET", "key", "a value to look for"]);
+    let node = cluster.leader();
+    cluster.stop(node);
+    let check = || corering(&["check", cluster.dir(node).to_str().unwrap()]);
+    assert_eq!(check().status.code(), Some(0), "{:?}", check());
+    for segment in files_in(&cluster.dir(node).join("entries")) {
+        let mut bytes = std::fs::read(&segment).unwrap();
+        if let Some(at) = bytes.windows(8).position(|window| window == b"look for") {
+            bytes[at] ^= 4;
+            std::fs::write(&segment, bytes).unwrap();
+        }
+    }
+    let output = check();
+    assert!(
+        output.status.code() == Some(2) && String::from_utf8_lossy(&output.stdout).contains("entries"),
+        "{output:?}"
+    );
+}
+
 /// Whether `work` finishes in the term in which it started, in one of three attempts. A busy
 /// machine can cause an election by itself.
 fn keeps_the_leadership(cluster: &Cluster, mut work: impl FnMut(Client) -> bool) -> bool {

@@ -5,8 +5,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
-use corering_base::layout::{is_old_segment, is_unfinished_segment, parse_segment_name};
+use corering_base::layout::{MEMBER_FILE, is_old_segment, is_unfinished_segment, parse_segment_name};
 use corering_runtime::cipher::Cipher;
 use corering_runtime::{AlignedBuf, BLOCK, File, OpenMode};
 use corering_wal::segments::SegmentDir;
@@ -33,7 +34,7 @@ pub struct SegmentListing {
     pub last_sequence: u64,
 }
 
-pub fn list_segments(dir: &SegmentDir, record: &MemberRecord) -> Result<SegmentListing> {
+pub fn list_segments(dir: &SegmentDir, record: &MemberRecord, mode: OpenMode) -> Result<SegmentListing> {
     let names = dir.fs.list(&dir.path).map_err(|e| match e.kind() {
         std::io::ErrorKind::NotFound => Error::corrupt(dir.full_path(&dir.path), 0, "the Raft log is missing"),
         _ => Error::io("list", dir.full_path(&dir.path), e),
@@ -46,7 +47,7 @@ pub fn list_segments(dir: &SegmentDir, record: &MemberRecord) -> Result<SegmentL
             continue;
         };
         listing.last_sequence = sequence;
-        let file = dir.fs.open(&path, OpenMode::Direct).map_err(|e| Error::io("open", dir.full_path(&path), e))?;
+        let file = dir.fs.open(&path, mode).map_err(|e| Error::io("open", dir.full_path(&path), e))?;
         file.await_late_writes();
         let mut block = AlignedBuf::zeroed(BLOCK);
         file.read_blocking(0, &mut block).map_err(|e| Error::io("read", dir.full_path(&path), e))?;
@@ -70,9 +71,31 @@ pub fn list_segments(dir: &SegmentDir, record: &MemberRecord) -> Result<SegmentL
     Ok(listing)
 }
 
+/// Replays all segments, of which there must be one, and compares the result with `record`.
+pub fn replay_log(dir: &SegmentDir, record: &MemberRecord, segments: &[OpenSegment]) -> Result<(RaftLog, Replay)> {
+    let mut replay = Replay::new(dir.fs.cipher().cloned());
+    let extent = record.extent.as_ref().filter(|_| !planted(Canary::TrustShortLog));
+    extent.map_or(Ok(()), |extent| check_segments(dir, segments, extent))?;
+    for (at, (file, header)) in segments.iter().enumerate() {
+        replay.replay_segment(file, header, segments.get(at + 1).map(|(_, next)| next.batch))?;
+    }
+    let (Some(log), Some((last, _))) = (replay.log.take(), segments.last()) else {
+        return Err(Error::corrupt(dir.full_path(&dir.path), 0, "the Raft log has no first segment"));
+    };
+    if extent.is_some_and(|extent| replay.next_batch < extent.next_batch) {
+        let what = format!("batch {} was durable, and is damaged or missing", replay.next_batch);
+        return Err(Error::corrupt(last.path(), replay.end, what));
+    }
+    if log.last().term > record.hard_state.term {
+        let what = format!("the saved term is {}, but the log has term {}", record.hard_state.term, log.last().term);
+        return Err(Error::corrupt(dir.fs.root().join(MEMBER_FILE), 0, what));
+    }
+    Ok((log, replay))
+}
+
 /// Fails unless the first and the last segment of the extent exist, and the last one has its full
 /// size.
-pub fn check_segments(dir: &SegmentDir, segments: &[OpenSegment], extent: &LogExtent) -> Result<()> {
+fn check_segments(dir: &SegmentDir, segments: &[OpenSegment], extent: &LogExtent) -> Result<()> {
     for (sequence, bytes_min) in [(extent.first_segment, 0), (extent.last_segment, extent.last_segment_bytes)] {
         let path = dir.file_path(sequence);
         let shown = dir.full_path(&path);
@@ -109,22 +132,22 @@ fn has_batch(bytes: &[u8], from: usize, segment: u64, after: u64, cipher: Option
 /// The log as reconstructed from its segments.
 #[derive(Default)]
 pub struct Replay {
-    pub log: Option<RaftLog>,
+    log: Option<RaftLog>,
     pub commit_index: LogIndex,
     pub next_batch: u64,
     /// The offset after the last valid batch of the last segment.
-    pub end: u64,
+    end: u64,
     pub entry_index: EntryIndex,
     cipher: Option<Cipher>,
 }
 
 impl Replay {
-    pub fn new(cipher: Option<Cipher>) -> Replay {
+    fn new(cipher: Option<Cipher>) -> Replay {
         Replay { entry_index: EntryIndex::new(cipher.clone()), cipher, ..Replay::default() }
     }
 
     /// Replays a segment: its batches with numbers below `end`, or else all valid ones.
-    pub fn replay_segment(&mut self, file: &Arc<dyn File>, header: &LogSegmentHeader, end: Option<u64>) -> Result<()> {
+    fn replay_segment(&mut self, file: &Arc<dyn File>, header: &LogSegmentHeader, end: Option<u64>) -> Result<()> {
         let damaged = |at: usize, what: String| Error::corrupt(file.path(), at as u64, what);
         if self.log.is_some() && header.batch != self.next_batch {
             return Err(damaged(

@@ -43,7 +43,6 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 use corering_base::ids::{Lsn, ShardId};
 use corering_base::layout::{ENTRIES_DIR, MEMBER_FILE, old_segment_name};
@@ -56,7 +55,7 @@ use parking_lot::Mutex;
 
 use super::entry_index::EntryIndex;
 use super::prealloc::SegmentPool;
-use super::replay::{Replay, SegmentListing, check_segments, list_segments};
+use super::replay::{SegmentListing, list_segments, replay_log};
 use super::{Algorithm, FeatureLevel, LogId, LogIndex, Members, ReplicaId};
 use crate::format::entry_log::{LogBatch, LogSegmentHeader};
 use crate::format::member::{LogExtent, MemberRecord};
@@ -230,38 +229,26 @@ impl RaftStore {
         decode_record(fs, MirrorFile::peek(fs, Path::new(MEMBER_FILE))?)
     }
 
+    /// Fails where [`RaftStore::open`] would find damage, and changes nothing.
+    pub fn verify(fs: &Arc<dyn Fs>) -> Result<()> {
+        let record = RaftStore::peek_record(fs)?;
+        let dir = segment_dir(fs, record.cluster, 0);
+        replay_log(&dir, &record, &list_segments(&dir, &record, OpenMode::Read)?.segments).map(drop)
+    }
+
     /// Also opens a directory that [was copied](RaftStore::was_copied).
     pub fn open(fs: &Arc<dyn Fs>, segment_bytes: u64) -> Result<RecoveredStore> {
         let (mut member, bytes) = MirrorFile::load(fs, Path::new(MEMBER_FILE))?;
         let mut record = decode_record(fs, bytes)?;
         let dir = segment_dir(fs, record.cluster, segment_bytes);
-        let mut replay = Replay::new(fs.cipher().cloned());
+        let SegmentListing { segments, unused, last_sequence } = list_segments(&dir, &record, OpenMode::Direct)?;
+        let (log, replay) = replay_log(&dir, &record, &segments)?;
         let mut live = VecDeque::new();
-        let SegmentListing { segments, unused, last_sequence } = list_segments(&dir, &record)?;
-        let extent = record.extent.as_ref().filter(|_| !planted(Canary::TrustShortLog));
-        extent.map_or(Ok(()), |extent| check_segments(&dir, &segments, extent))?;
-        for (at, (file, header)) in segments.iter().enumerate() {
-            replay.replay_segment(file, header, segments.get(at + 1).map(|(_, next)| next.batch))?;
+        for (file, header) in segments {
             let capacity = file.size().map_err(|e| Error::io("size of", file.path(), e))?;
-            live.push_back(LiveSegment {
-                file: Arc::clone(file),
-                sequence: header.segment,
-                prev: header.prev.index,
-                capacity,
-            });
+            live.push_back(LiveSegment { file, sequence: header.segment, prev: header.prev.index, capacity });
         }
-        let (Some(log), Some(first), Some(last)) = (replay.log, live.front(), live.back()) else {
-            return Err(Error::corrupt(dir.full_path(&dir.path), 0, "the Raft log has no first segment"));
-        };
-        if extent.is_some_and(|extent| replay.next_batch < extent.next_batch) {
-            let what = format!("batch {} was durable, and is damaged or missing", replay.next_batch);
-            return Err(Error::corrupt(last.file.path(), replay.end, what));
-        }
-        if log.last().term > record.hard_state.term {
-            let what =
-                format!("the saved term is {}, but the log has term {}", record.hard_state.term, log.last().term);
-            return Err(Error::corrupt(fs.root().join(MEMBER_FILE), 0, what));
-        }
+        let (first, last) = (&live[0], &live[live.len() - 1]);
         for path in unused {
             fs.remove_file(&path).map_err(|e| Error::io("remove", dir.full_path(&path), e))?;
         }

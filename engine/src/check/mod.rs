@@ -27,12 +27,13 @@ pub use stat::{OfflineShard, OfflineStat, stat, stat_on, stat_with_key};
 use corering_base::error::{Error, Result};
 use corering_base::ids::ShardId;
 use corering_base::layout::{
-    ENTRIES_DIR, GROUPS_DIR, KEYRING_FILE, LOCK_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry, is_file_system_name,
+    GROUPS_DIR, KEYRING_FILE, LOCK_FILE, MEMBER_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry, is_file_system_name,
     parse_shard_dir,
 };
 use corering_base::ring::Ring;
 use corering_format::mirror_file::MirrorFile;
 use corering_format::superblock::Superblock;
+use corering_raft::store::RaftStore;
 use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host, LockError, OpenMode};
 use corering_txn::outcome;
@@ -118,8 +119,12 @@ pub async fn check_on(host: Arc<dyn Host>, progress: &mut dyn FnMut(CheckProgres
 async fn check_database(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) {
     let Some(superblock) = root::check(fs, out) else { return };
     check_names(fs, &superblock, out);
-    if superblock.is_replica {
-        out.note(fs.root().join(ENTRIES_DIR), "the Raft log is not verified here; the node verifies it when it starts");
+    // A replica that is being created has no Raft state yet.
+    if superblock.is_replica
+        && fs.exists(Path::new(MEMBER_FILE)).unwrap_or(true)
+        && let Err(error) = RaftStore::verify(fs)
+    {
+        out.report_error(error);
     }
     let Superblock { journal_salt, epoch, .. } = superblock;
     let journal = JournalContents::read(fs, journal_salt, epoch, OpenMode::Read).unwrap_or_else(|error| {
