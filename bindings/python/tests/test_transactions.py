@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
+import itertools
 import os
 import subprocess
 import sys
@@ -15,7 +17,7 @@ import corering
 import pytest
 from corering.aio import AsyncDatabase, AsyncTransaction
 
-from .backends import ONE_GROUP
+from .backends import ONE_GROUP, until
 from .conftest import SMALL
 
 ROUNDS = int(os.environ.get("CORERING_TEST_CRASH_ROUNDS", "4"))
@@ -312,6 +314,29 @@ def test_a_bank_among_tasks(db: corering.Database) -> None:
     asyncio.run(run())
     assert db[b"counted"] == b"yes"
     assert db.stats().tx_open == 0
+
+
+@pytest.mark.parametrize("first, second", itertools.permutations([b"account0", b"account2"]))
+def test_a_retry_waits_for_a_locked_key_instead_of_running_again_and_again(db: corering.Database, first: bytes, second: bytes) -> None:
+    # With several groups, these keys are in different ones.
+    attempts = []
+
+    def both(tx: corering.Transaction) -> None:
+        attempts.append(tx.id)
+        tx.get_for_update(first)
+        tx.get_for_update(second)
+        tx.put(first, b"retried")
+
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        with db.transaction() as holder:
+            holder.get_for_update(second)
+            retrying = pool.submit(db.transact, both)
+            until(lambda: attempts)
+            concurrent.futures.wait([retrying], timeout=1)
+            assert len(attempts) == 1
+            holder.put(second, b"held")
+        retrying.result()
+    assert (db[first], db[second]) == (b"retried", b"held")
 
 
 def test_a_cancelled_task_gives_up_its_keys(db: corering.Database) -> None:

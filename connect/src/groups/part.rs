@@ -23,7 +23,7 @@ const LOCK_WAIT: Duration = Duration::from_millis(50);
 pub(super) const ROWS_PER_STEP: usize = 2048;
 
 type Validator = Box<dyn FnOnce(&Transaction) -> Pending<()>>;
-type Key = (Keyspace, Vec<u8>);
+pub(super) type Key = (Keyspace, Vec<u8>);
 
 pub(super) struct Part {
     pub tx: Transaction,

@@ -1,7 +1,9 @@
 //! [`Span`]: a transaction over groups at its coordinator, and its writes, locks and savepoints.
 //!
 //! Guards: once a part has ended or may have missed a step, the whole transaction has ended. A long
-//! wait for a key lock follows the order of the groups, so there is no deadlock between them.
+//! wait for a key lock follows the order of the groups, so there is no deadlock between them. A
+//! transaction that fails for that order takes the key in its turn at the next attempt. Otherwise it
+//! could keep the holder from its own keys for ever, because a retry keeps its age.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -12,7 +14,7 @@ use corering_groups::{DecisionRecord, GroupId, RunningCommit};
 use futures_lite::future::zip;
 
 use super::messages::StepContext;
-use super::part::Part;
+use super::part::{Key, Part};
 use super::{Command, Group, Retries, Step, decode};
 use crate::engine::runtime::{Executor, LocalFuture};
 use crate::engine::services::Call;
@@ -45,6 +47,8 @@ pub struct Span {
     /// Each other group's results of blind updates, which its prepare computes.
     pub(super) results: BTreeMap<GroupId, Arc<OnceLock<Vec<UpdateResult>>>>,
     highest_locked: Option<GroupId>,
+    /// What is left of the turn, last first. `None` stands for the coordinator's keys.
+    turn: Option<Vec<Option<Key>>>,
     savepoints: Vec<u64>,
 }
 
@@ -68,6 +72,7 @@ impl Span {
             running_commit: None,
             results: BTreeMap::new(),
             highest_locked: None,
+            turn: None,
             savepoints: Vec::new(),
         })
     }
@@ -280,6 +285,7 @@ impl Span {
         let group = Some(self.group_of(key).await?);
         let found: Option<_> = self.change(key, Step::Op { op: TxOp::GetForUpdate { keyspace, key } }).await?;
         if found.is_none() && group < self.highest_locked {
+            self.home.tx.record_conflict(keyspace, key);
             let message =
                 format!("another transaction has locked \"{}\", and may wait for this one", key.escape_ascii());
             return Err(self.abort(Error::new(CORERING_ERROR_CONFLICT, message)));
@@ -288,10 +294,39 @@ impl Span {
         Ok(found)
     }
 
-    /// Like [`Span::try_lock`], for the coordinator's keys on which the earlier attempt had a conflict.
+    /// Like [`Span::try_lock`], for the keys on which earlier attempts had a conflict.
     pub async fn try_turn(&mut self) -> Result<bool> {
-        self.highest_locked = self.highest_locked.max(Some(self.home_group()));
-        Ok(self.run_in(&[self.home_group()], Step::Op { op: TxOp::WaitTurn }).await?.remove(0))
+        let mut turn = match self.turn.take() {
+            Some(turn) => turn,
+            None => self.plan_turn().await?,
+        };
+        while let Some(next) = turn.last() {
+            let is_locked = match next {
+                Some((keyspace, key)) => self.try_lock(*keyspace, key).await?.is_some(),
+                None => {
+                    self.highest_locked = self.highest_locked.max(Some(self.home_group()));
+                    self.run_in(&[self.home_group()], Step::Op { op: TxOp::WaitTurn }).await?.remove(0)
+                }
+            };
+            if !is_locked {
+                self.turn = Some(turn);
+                return Ok(false);
+            }
+            turn.pop();
+        }
+        Ok(true)
+    }
+
+    async fn plan_turn(&mut self) -> Result<Vec<Option<Key>>> {
+        let (home, keys) = (self.home_group(), self.home.tx.conflict_keys());
+        let mut turn = BTreeSet::from([(home, None)]);
+        // The coordinator's own records stay with it, whatever their slots.
+        let is_users = |keyspace| keyspace < Keyspace::FIRST_INTERNAL && !Keyspace::OF_DAEMON.contains(&keyspace);
+        for (keyspace, key) in keys.into_iter().filter(|(keyspace, _)| is_users(*keyspace)) {
+            let group = self.group_of(&key).await?;
+            turn.insert((group, (group != home).then(|| (keyspace, key.into_vec()))));
+        }
+        Ok(turn.into_iter().rev().map(|(_, key)| key).collect())
     }
 
     pub(super) fn has_savepoints(&self) -> bool {

@@ -56,8 +56,19 @@ impl Transaction {
     /// afterwards.
     pub fn turn(&mut self) -> Result<Vec<Pending<()>>> {
         self.check()?;
-        let conflicts = if self.options.read_only { BTreeSet::new() } else { self.status.conflicts().keys };
-        conflicts.into_iter().map(|(keyspace, key)| self.keep(keyspace, &key)).collect()
+        self.conflict_keys().into_iter().map(|(keyspace, key)| self.keep(keyspace, &key)).collect()
+    }
+
+    /// The keys that [`Transaction::turn`] locks.
+    #[doc(hidden)]
+    pub fn conflict_keys(&self) -> BTreeSet<(Keyspace, Box<[u8]>)> {
+        if self.options.read_only { BTreeSet::new() } else { self.status.conflicts().keys }
+    }
+
+    /// Adds a key to those of the next attempt's turn.
+    #[doc(hidden)]
+    pub fn record_conflict(&self, keyspace: Keyspace, key: &[u8]) {
+        self.status.record_conflict(keyspace, key);
     }
 
     /// Blocks until the locks of [`Transaction::turn`] are granted.
