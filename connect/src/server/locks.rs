@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::session::{Encoded, Session, encoded};
-use crate::Result;
 use crate::engine::slots::SLOTS;
 use crate::engine::{
     self, Acquire, AskId, Client, LockCursor, LockError, LockFilter, LockHandle, LockInfo, LockLost, SessionKey, Wait,
 };
 use crate::protocol::{FOREVER, Header, LockOp, SessionOp};
 use crate::routing::{join_lock_cursor, split_lock_cursor};
+use crate::{Error, Result};
 
 /// A session has one slot for a listener, which blocking waits leave to asynchronous ones.
 const LOSS_POLL: Duration = Duration::from_millis(20);
@@ -63,6 +63,8 @@ impl Session {
         let id = AskId(header.lane);
         let mut granted = self.client.acquire_for(Some(header.receipt()), id, name, Acquire { wait, ..acquire });
         let cancelled = match self.cancellable(header, &mut granted).await {
+            // A close that has found the call delayed has left it no time to wait.
+            Ok(Err(engine::Error::Lock(_))) if self.is_closing.get() && wait != Wait::No => return Err(Error::closed()),
             Ok(grant) => return encoded(grant?),
             Err(cancelled) => cancelled,
         };
