@@ -11,7 +11,7 @@ python=${PYTHON:-$target/python-test/clean/bin/python}
 built=$target/backends
 export CORERING_TEST_SERVER=$target/debug/corering CORERING_TEST_PROGRAMS=$built PYTHONDONTWRITEBYTECODE=1
 case ${1:-} in
-    part) tests=(tests/native_suites.py::test_suite\[{basic.c,services.cpp}.test\] tests/test_{transactions,watch}.py -k "not bank") ;;
+    part) tests=(tests/native_suites.py::test_suite\[{basic.c,services.cpp}.test\] tests/test_{transactions,watch}.py) ;;
     whole) tests=(tests/native_suites.py) && for file in bindings/python/tests/test_*.py; do tests+=("${file#bindings/python/}"); done ;;
     *) echo "usage: backends.sh part|whole [backend ...]" >&2; exit 2 ;;
 esac
@@ -29,7 +29,8 @@ for source in bindings/c/tests/{basic,cursors,load,options,ranges,services,updat
 done
 
 cd bindings/python
-pytest=("$python" -m pytest -q -p no:cacheprovider)
+# A background job ignores SIGINT, which the tests of Ctrl-C need.
+pytest=(env --default-signal=INT "$python" -m pytest -q -p no:cacheprovider)
 status=0
 for backend; do
     echo "backends: $backend"

@@ -108,7 +108,7 @@ fn a_node_that_was_removed_while_stopped_gets_no_new_secret() {
 
 #[test]
 fn a_standalone_server_points_to_cluster_start() {
-    let server = Server::start(&[]);
+    let server = Server::standalone(&[]);
     for words in [&["cluster"][..], &["cluster", "invite"], &["cluster", "lead", "1"], &["cluster", "drain", "1"]] {
         let output = corering(&[words, &["--port", &server.port.to_string()]].concat());
         assert!(String::from_utf8_lossy(&output.stderr).contains("`corering cluster start`"), "{output:?}");
