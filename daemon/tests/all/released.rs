@@ -3,7 +3,7 @@
 //!
 //! `tests/released/COMMIT/` has archives of databases that the release itself wrote, and its
 //! server's replies to some queries. `closed` was shut down cleanly, and `killed` crashed. `backup`
-//! has a backup and its log archive.
+//! has a backup and its log archive. `encrypted` opens with `sample-key.txt`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -44,8 +44,8 @@ fn argument(word: &Json) -> Vec<u8> {
     }
 }
 
-fn assert_replies(client: &mut Client, queries: &Json, context: &str) {
-    for query in queries.as_array().unwrap() {
+fn assert_replies(client: &mut Client, queries: &[Json], context: &str) {
+    for query in queries {
         let (command, expected) = (query[0].as_array().unwrap(), &query[1]);
         let arguments: Vec<Vec<u8>> = command.iter().map(argument).collect();
         assert_eq!(&reply_to_json(client.call(&arguments)), expected, "{context}: {command:?}");
@@ -60,13 +60,14 @@ fn restore_backup(backup: &Path) -> PathBuf {
     new
 }
 
-fn assert_opens_intact(commit: &str) {
+/// The last `final_writes` queries change the data, so they run only once.
+fn assert_opens_intact(commit: &str, final_writes: usize) {
     let archives = files(commit, ".tar.xz");
     assert!(!archives.is_empty());
     for archive in archives {
         let name = archive.file_name().unwrap().to_string_lossy().replace(".tar.xz", "");
         let json = std::fs::read(archive.with_file_name(format!("{name}.json"))).unwrap();
-        let queries: Json = serde_json::from_slice(&json).unwrap();
+        let queries: Vec<Json> = serde_json::from_slice(&json).unwrap();
         // `None` keeps the original shard count.
         for shards in [None, Some("1"), Some("3")] {
             let home = tempfile::tempdir().unwrap();
@@ -75,10 +76,14 @@ fn assert_opens_intact(commit: &str) {
             let unpacked = Command::new("tar").arg("-xJf").arg(&archive).arg("-C").arg(&dir).status().unwrap();
             assert!(unpacked.success(), "tar and xz unpack {}", archive.display());
             let dir = if name == "backup" { restore_backup(&dir) } else { dir };
-            let flags: Vec<&str> = shards.into_iter().flat_map(|shards| ["--shards", shards]).collect();
-            for start in ["first", "second"] {
+            let mut flags: Vec<&str> = shards.into_iter().flat_map(|shards| ["--shards", shards]).collect();
+            let key = archive.with_file_name("sample-key.txt");
+            flags.extend(
+                ["--encryption-key-file", key.to_str().unwrap()].iter().filter(|_| name.ends_with("encrypted")),
+            );
+            for (start, queries) in [("first", &queries[..queries.len() - final_writes]), ("second", &queries)] {
                 let mut server = Server::start_in(&dir, &flags);
-                assert_replies(&mut server.client(), &queries, &format!("{commit} {name}, {shards:?}, {start} start"));
+                assert_replies(&mut server.client(), queries, &format!("{commit} {name}, {shards:?}, {start} start"));
                 server.stop();
             }
         }
@@ -87,10 +92,15 @@ fn assert_opens_intact(commit: &str) {
 
 #[test]
 fn databases_of_9634840_open_intact() {
-    assert_opens_intact("9634840");
+    assert_opens_intact("9634840", 0);
 }
 
 #[test]
 fn databases_and_the_backup_of_2d3b80d_open_intact() {
-    assert_opens_intact("2d3b80d");
+    assert_opens_intact("2d3b80d", 0);
+}
+
+#[test]
+fn databases_and_the_backup_of_517011c_open_intact() {
+    assert_opens_intact("517011c", 3);
 }
