@@ -1,5 +1,6 @@
 //! Point reads, which run on the calling thread.
 
+use std::cell::OnceCell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -16,22 +17,22 @@ use corering_lsm::read_state::ReadState;
 use super::{Client, Snapshot};
 use crate::shard::read_view::{Look, live};
 
-/// The shard states that one batch of at most [`TOGETHER`] keys reads.
-struct ShardViews {
-    states: Vec<(ShardId, Guard<Arc<ReadState>>, CommitTs)>,
-    /// For each key, the index of its shard in `states`.
-    state_index: [usize; TOGETHER],
-}
+/// Attempts to load the states of several shards at one moment, before a snapshot is registered.
+const LOADS_MAX: usize = 4;
+
+/// The states of the shards that some keys belong to.
+struct ShardViews(Vec<(ShardId, Guard<Arc<ReadState>>, CommitTs)>);
 
 impl ShardViews {
-    /// Prefetches the memory that reading `keys` will touch, and returns their pending reads.
+    /// Prefetches the memory that reading at most [`TOGETHER`] keys will touch, and returns their
+    /// pending reads. `indexes` has the index of each key's state.
     #[inline]
-    fn prefetch<'a>(&'a self, keyspace: Keyspace, keys: &[&'a [u8]]) -> Vec<PendingGet<'a>> {
-        let start_get = |(key, state_index): (&&'a [u8], &usize)| {
-            let (_, state, at) = &self.states[*state_index];
+    fn prefetch<'a>(&'a self, keyspace: Keyspace, keys: &[&'a [u8]], indexes: &[u16]) -> Vec<PendingGet<'a>> {
+        let start_get = |(key, index): (&&'a [u8], &u16)| {
+            let (_, state, at) = &self.0[usize::from(*index)];
             PendingGet::new(state, keyspace, key, *at)
         };
-        let mut gets: Vec<_> = keys.iter().zip(&self.state_index).map(start_get).collect();
+        let mut gets: Vec<_> = keys.iter().zip(indexes).map(start_get).collect();
         prefetch_keys(&mut gets);
         gets
     }
@@ -111,8 +112,7 @@ impl Client {
         reassemble(&look, keyspace, key, stored)
     }
 
-    /// Returns the values of several keys, each as [`Client::get`] would. The reads are not atomic;
-    /// use a [`Snapshot`] for that.
+    /// Returns the values that several keys have at one moment.
     pub fn multi_get(&self, keyspace: Keyspace, keys: &[&[u8]]) -> Result<Vec<Option<Value>>> {
         let mut values = Vec::with_capacity(keys.len());
         self.multi_get_with(keyspace, keys, |value| values.push(value.map(ValueRef::to_value)))?;
@@ -130,11 +130,13 @@ impl Client {
         if self.has_intents() {
             keys.iter().try_for_each(|key| self.view_for_read(keyspace, key).map(drop))?;
         }
-        for keys in keys.chunks(TOGETHER) {
-            let views = self.views_of(keys);
+        let (mut indexes, now) = (vec![0; keys.len()], OnceCell::new());
+        let mut views = self.views_of(keys, &mut indexes);
+        self.align(&mut views);
+        for (keys, indexes) in keys.chunks(TOGETHER).zip(indexes.chunks(TOGETHER)) {
             self.begin_reads(keyspace, keys)?;
-            for key in &views.prefetch(keyspace, keys) {
-                match live(key.get()?, || self.shared.clock.now()) {
+            for key in &views.prefetch(keyspace, keys, indexes) {
+                match live(key.get()?, || *now.get_or_init(|| self.shared.clock.now())) {
                     Some(stored) if stored.kind == Kind::PIECES => {
                         self.with_assembled(key.state, keyspace, key.key, stored, &mut f)?
                     }
@@ -150,26 +152,44 @@ impl Client {
     pub fn expect(&self, keyspace: Keyspace, keys: &[&[u8]]) {
         for keys in keys.chunks(TOGETHER) {
             self.shared.caches.prefetch(keyspace, keys);
-            self.views_of(keys).prefetch(keyspace, keys);
+            let mut indexes = [0; TOGETHER];
+            self.views_of(keys, &mut indexes).prefetch(keyspace, keys, &indexes);
         }
     }
 
-    /// Loads the state of each key's shard, once per shard.
+    /// Loads the state of each key's shard, once per shard, and writes its index to `indexes`.
     #[inline]
-    fn views_of(&self, keys: &[&[u8]]) -> ShardViews {
-        let mut views = ShardViews {
-            states: Vec::with_capacity(keys.len().min(usize::from(self.shard_count()))),
-            state_index: [0; TOGETHER],
-        };
-        for (key, state_index) in keys.iter().zip(&mut views.state_index) {
+    fn views_of(&self, keys: &[&[u8]], indexes: &mut [u16]) -> ShardViews {
+        let mut states: Vec<(ShardId, _, _)> = Vec::with_capacity(keys.len().min(usize::from(self.shard_count())));
+        for (key, index) in keys.iter().zip(indexes) {
             let shard = self.shard_of(key);
-            *state_index = views.states.iter().position(|(taken, ..)| *taken == shard).unwrap_or(views.states.len());
-            if *state_index == views.states.len() {
+            let at = states.iter().position(|(taken, ..)| *taken == shard).unwrap_or(states.len());
+            if at == states.len() {
                 let (state, at) = self.shared.shards[shard.index()].view.latest();
-                views.states.push((shard, state, at));
+                states.push((shard, state, at));
             }
+            *index = at as u16;
         }
-        views
+        ShardViews(states)
+    }
+
+    /// Makes the states those of one moment, so that they have all of a commit or none of it.
+    #[inline]
+    fn align(&self, ShardViews(states): &mut ShardViews) {
+        let view_of = |shard: ShardId| &self.shared.shards[shard.index()].view;
+        for _ in 0..LOADS_MAX {
+            // What was loaded twice also held between the two loads.
+            if states.iter().all(|(shard, state, at)| view_of(*shard).is_latest(state, *at)) {
+                return;
+            }
+            states.iter_mut().for_each(|(shard, state, at)| (*state, *at) = view_of(*shard).latest());
+        }
+        // Once they are loaded, the states retain the snapshot's versions themselves.
+        let snapshot = self.visible_view();
+        for (shard, state, at) in states {
+            let (pinned, pinned_at) = view_of(*shard).at(snapshot.read_ts(*shard));
+            (*state, *at) = (Guard::from_inner(pinned), pinned_at);
+        }
     }
 
     /// Returns the value of `key` in a snapshot.

@@ -69,6 +69,13 @@ impl ShardView {
         (state, at)
     }
 
+    /// Whether a result of [`ShardView::latest`] is still current, so that `state` has every commit up
+    /// to `at`.
+    #[inline]
+    pub fn is_latest(&self, state: &Arc<ReadState>, at: CommitTs) -> bool {
+        self.visible() <= at && Arc::ptr_eq(&self.state.load(), state)
+    }
+
     /// Returns the read state for a snapshot at `at`, which the caller has registered and found
     /// settled.
     pub fn at(&self, at: CommitTs) -> (Arc<ReadState>, CommitTs) {

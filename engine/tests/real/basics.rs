@@ -292,3 +292,27 @@ fn one_thread_submits_many_writes_and_drives_them_to_completion() {
         }
     }
 }
+
+#[test]
+fn a_multi_get_sees_all_of_a_commit_or_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let options =
+        Options { shards: Some(4), durability: Durability::None, memtable_bytes: 1 << 20, ..Options::default() };
+    let engine = Engine::open(dir.path(), options).unwrap();
+    let (client, names) = (engine.client(), Vec::from_iter((0..200).map(|n| format!("key{n}"))));
+    let keys = Vec::from_iter(names.iter().map(String::as_bytes));
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for round in 0..300_u32 {
+                let mut batch = WriteBatch::new();
+                keys.iter().for_each(|key| _ = batch.put(Keyspace::DEFAULT, key, &round.to_le_bytes()));
+                client.write_batch(batch, WriteOptions::default()).wait().unwrap();
+            }
+        });
+        while !writer.is_finished() {
+            let mut values = client.multi_get(Keyspace::DEFAULT, &keys).unwrap();
+            values.dedup();
+            assert_eq!(values.len(), 1, "{values:?}");
+        }
+    });
+}
