@@ -52,6 +52,10 @@ macro_rules! message {
 }
 pub(crate) use message;
 
+/// Precedes the cluster's id, in hexadecimal, in the reply to `CALLS`. A client of an earlier release
+/// ignores this word, because it is not an address.
+pub const CLUSTER_ID: &str = "cluster=";
+
 /// The first frame of a connection.
 pub struct Hello {
     pub version: u32,

@@ -17,6 +17,7 @@ use corering_base::options::Options;
 use corering_format::encrypted_record::NOT_AUTHENTIC;
 use corering_format::keyring::{Keyring, Keys};
 use corering_format::mirror_file::MirrorFile;
+use corering_format::superblock::Superblock;
 use corering_runtime::cipher::Cipher;
 use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host};
@@ -40,6 +41,19 @@ pub fn unlock(host: Arc<dyn Host>, key: Option<&EncryptionKey>) -> Result<Arc<dy
 pub fn unlock_dir(dir: &Path, key: Option<&EncryptionKey>) -> Result<Arc<dyn Host>> {
     check_keyring(dir, key)?;
     unlock(Arc::new(Machine::new(dir, false)?), key)
+}
+
+/// Returns the id of the database in `dir`, which another process may have open, or `None` if there is
+/// none. Checks the key as [`unlock`] does.
+#[doc(hidden)]
+pub fn database_id(dir: &Path, key: Option<&EncryptionKey>) -> Result<Option<u64>> {
+    let (host, path) = (Arc::new(Machine::new(dir, false)?), Path::new(SUPERBLOCK_FILE));
+    if !has_data(&host.fs())? {
+        return Ok(None);
+    }
+    let record = MirrorFile::peek(&unlock(host, key)?.fs(), path)?.map(|bytes| Superblock::decode(&bytes));
+    let record = record.transpose().map_err(|bad| Error::corrupt(dir.join(path), 0, bad.to_string()))?;
+    Ok(record.map(|record| record.db_id))
 }
 
 /// Fails like a wrong key if the keyring in `dir` opens with `key`, but is another database's: the

@@ -17,7 +17,7 @@ import corering
 import corering.aio
 import pytest
 
-from .backends import Server, cluster, until
+from .backends import Server, cluster, tool, until
 
 
 @pytest.fixture
@@ -218,6 +218,19 @@ def test_a_keyspace_of_a_replaced_database_does_not_become_another(server: Serve
                 with pytest.raises(ValueError, match="restored or replaced"):
                     call()
             assert (orders.number, orders[b"a"], db.incr(b"n")) == (users.number, b"order", 1)
+
+
+@pytest.mark.parametrize("stranger_is_cluster", [False, True])
+def test_a_handle_skips_another_database_at_the_address_of_a_node(tmp_path: Path, stranger_is_cluster: bool) -> None:
+    with cluster(tmp_path / "cluster") as nodes, corering.connect(nodes.leader().url) as db:
+        db[b"k"] = b"own"
+        first = nodes.leader()
+        first.close()
+        first.start()
+        if stranger_is_cluster:
+            tool("cluster", "start", "--url", f"redis://{first.address}")
+        db[b"n"] = b"1"
+        assert db[b"k"] == b"own" and first.command("DBSIZE") == 0
 
 
 def test_calls_with_short_deadlines_leave_a_frozen_leader(tmp_path: Path) -> None:

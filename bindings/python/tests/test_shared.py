@@ -124,3 +124,38 @@ def test_a_counter_under_gunicorn_is_exact(tmp_path: Path, flags: list[str]) -> 
         assert failed <= (0 if flags else 1)
         visit()
         assert len(set(seen)) == len(seen) <= seen[-1] <= len(seen) + failed
+
+
+@pytest.mark.parametrize("change", ["link", "rename", "destroy"])
+def test_a_handle_stays_with_its_database_or_fails(tmp_path: Path, change: str) -> None:
+    for name in "first", "second":
+        with corering.open(tmp_path / name, **SMALL) as db:
+            db[b"name"] = name.encode()
+    (tmp_path / "db").symlink_to("first")
+    with running(f"{OPEN}print(flush=True)\ninput()", tmp_path) as owner, corering.open(tmp_path / "db", shared=True, **SMALL) as db:
+        assert db[b"name"] == b"first"
+        owner.kill()
+        owner.wait()
+        if change == "link":
+            (tmp_path / "db").unlink()
+            (tmp_path / "db").symlink_to("second")
+            assert db[b"name"] == b"first"
+        elif change == "rename":
+            (tmp_path / "first").rename(tmp_path / "old")
+            (tmp_path / "second").rename(tmp_path / "first")
+            with pytest.raises(corering.Error, match="holds another database"):
+                db.get(b"name")
+        else:
+            corering.destroy(tmp_path / "first")
+            with pytest.raises(corering.Error, match="was deleted"):
+                db.get(b"name")
+
+
+@pytest.mark.parametrize(("owners", "own"), [(None, b"k" * 32), (b"k" * 32, None), (b"k" * 32, b"x" * 32)])
+def test_each_process_needs_the_key_of_the_database(tmp_path: Path, owners: bytes | None, own: bytes | None) -> None:
+    with corering.open(tmp_path, shared=True, encryption_key=owners, **SMALL) as owner:
+        with pytest.raises(corering.WrongKeyError):
+            corering.open(tmp_path, shared=True, encryption_key=own, **SMALL)
+        with corering.open(tmp_path, shared=True, encryption_key=owners, **SMALL) as second:
+            second[b"k"] = b"v"
+        assert owner[b"k"] == b"v"

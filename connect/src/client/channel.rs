@@ -125,8 +125,8 @@ impl Channel {
 
     /// Returns an unconnected channel to the same database. Waits for no lock of this one.
     pub fn after_fork(&self) -> Result<Arc<Channel>> {
-        let keyspaces = self.dialer.keyspaces.after_fork();
-        let new = Channel::new(Dialer::new(self.dialer.target.clone(), self.dialer.options.clone(), keyspaces))?;
+        let Dialer { target, options, keyspaces, identity, .. } = &self.dialer;
+        let new = Channel::new(Dialer::new(target.clone(), options.clone(), keyspaces.after_fork(), identity.clone()))?;
         new.learn_from(self);
         Ok(new)
     }

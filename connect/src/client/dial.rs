@@ -1,7 +1,7 @@
 //! Finds the leader, or the owner of a shared directory, and opens a link to it.
 
 use std::collections::VecDeque;
-use std::net::ToSocketAddrs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -9,9 +9,11 @@ use std::time::{Duration, Instant};
 use rustls::{ClientConfig, ClientConnection};
 use socket2::{Domain, SockAddr, Socket, Type};
 
+use super::identity::Identity;
 use super::keyspaces::OpenKeyspaces;
 use super::link::{Link, Liveness};
 use super::options::{ConnectOptions, with_port};
+use super::resolve::resolve;
 use super::{lock, random};
 use crate::engine::wire::Wire;
 use crate::engine::{Messages, Options};
@@ -44,6 +46,7 @@ pub struct Dialer {
     pub target: Target,
     pub options: ConnectOptions,
     pub keyspaces: OpenKeyspaces,
+    pub identity: Arc<Identity>,
     pub messages: Messages,
     pub owner: OnceLock<Owner>,
     /// The cluster's nodes at the first connection. A forked child can read this without a lock.
@@ -80,21 +83,18 @@ fn connect_unix(path: &Path) -> Result<Socket> {
     Ok(socket)
 }
 
-fn connect_tcp(address: &str, timeout: Duration) -> Result<Socket> {
-    let mut last = Error::disconnected("the host has no address");
-    for address in address.to_socket_addrs()? {
-        let connect = |socket: Socket| {
-            socket
-                .connect_timeout(&address.into(), timeout)
-                .and_then(|()| socket.set_tcp_nodelay(true))
-                .map(|()| socket)
-        };
-        match Socket::new(Domain::for_address(address), Type::STREAM, None).and_then(connect) {
-            Ok(socket) => return Ok(socket),
-            Err(error) => last = Error { status: CORERING_ERROR_DISCONNECTED, ..error.into() },
-        }
-    }
-    Err(last)
+fn connect_tcp(address: SocketAddr, timeout: Duration) -> Result<Socket> {
+    let connect = |socket: Socket| {
+        socket.connect_timeout(&address.into(), timeout).and_then(|()| socket.set_tcp_nodelay(true)).map(|()| socket)
+    };
+    let connected = Socket::new(Domain::for_address(address), Type::STREAM, None).and_then(connect);
+    connected.map_err(|error| Error { status: CORERING_ERROR_DISCONNECTED, ..error.into() })
+}
+
+/// An address that hangs must leave time for the others.
+fn attempt_timeout(deadline: Instant, is_last: bool) -> Duration {
+    let share = deadline.saturating_duration_since(Instant::now()) / if is_last { 1 } else { 2 };
+    share.clamp(Duration::from_millis(1), ATTEMPT_TIMEOUT)
 }
 
 /// Sends a RESP command whose reply is one line.
@@ -122,12 +122,13 @@ fn refusal(line: &str) -> Error {
 }
 
 impl Dialer {
-    pub fn new(target: Target, options: ConnectOptions, keyspaces: OpenKeyspaces) -> Dialer {
+    pub fn new(target: Target, options: ConnectOptions, keyspaces: OpenKeyspaces, identity: Arc<Identity>) -> Dialer {
         let (messages, owner, first_nodes, nodes, state) = Default::default();
         Dialer {
             target,
             options,
             keyspaces,
+            identity,
             messages,
             owner,
             first_nodes,
@@ -143,7 +144,8 @@ impl Dialer {
         if let Target::Servers { group, .. } = &mut target {
             *group = Some(first_slot);
         }
-        Dialer { nodes: Arc::clone(&self.nodes), ..Dialer::new(target, self.options.clone(), self.keyspaces.clone()) }
+        let new = Dialer::new(target, self.options.clone(), self.keyspaces.clone(), Arc::clone(&self.identity));
+        Dialer { nodes: Arc::clone(&self.nodes), ..new }
     }
 
     /// Tries each address once. `BUSY` means that a server is running, but is slow or does not lead.
@@ -160,16 +162,24 @@ impl Dialer {
         // The address that has just failed comes last.
         left.rotate_left(left.iter().position(|address| *address == state.last).map_or(0, |at| at + 1));
         let (mut tried, mut failure) = (Vec::new(), Error::disconnected("no server answered in time"));
+        let mut strangers = 0;
         while let Some(address) = left.pop_front().filter(|_| Instant::now() < deadline && tried.len() < ADDRESSES_MAX)
         {
             if tried.contains(&address) {
                 continue;
             }
             state.last.clone_from(&address);
-            let error = match self.dial_server(state, &address, deadline, &mut left) {
+            let mut error = match self.dial_name(state, &address, deadline, &mut left) {
                 Ok(dialed) => return Ok(dialed),
                 Err(error) => Error { message: format!("{address}: {error}"), ..error },
             };
+            if error.status == CORERING_ERROR_WRONG_STATE {
+                strangers += 1;
+                // As long as another address may lead to the database, this one is merely not reachable.
+                if strangers <= tried.len() || left.iter().any(|other| *other != address && !tried.contains(other)) {
+                    error.status = CORERING_ERROR_DISCONNECTED;
+                }
+            }
             if failure.status == CORERING_ERROR_DISCONNECTED || error.status == CORERING_ERROR_BUSY {
                 failure = error;
             } else {
@@ -180,34 +190,58 @@ impl Dialer {
         Err(failure)
     }
 
-    fn dial_server(
+    /// Tries each address that a name has.
+    fn dial_name(
         &self,
         state: &mut DialState,
         address: &str,
         deadline: Instant,
         left: &mut VecDeque<String>,
     ) -> Result<Dialed> {
-        let Target::Servers { tls, accepts_follower, group, .. } = &self.target else {
+        let (Target::Servers { tls, .. }, liveness) = (&self.target, || Liveness::Answers(SERVER_SILENCE_MAX)) else {
             unreachable!("the caller has checked")
         };
-        // A node that hangs must leave time for the others.
-        let share = deadline.saturating_duration_since(Instant::now()) / if left.is_empty() { 1 } else { 2 };
-        let timeout = share.clamp(Duration::from_millis(1), ATTEMPT_TIMEOUT);
-        let liveness = Liveness::Answers(SERVER_SILENCE_MAX);
-        let mut link = if address.starts_with('/') {
-            Link::new(connect_unix(Path::new(address))?, None, liveness)?
-        } else {
+        if address.starts_with('/') {
+            let until = Instant::now() + attempt_timeout(deadline, left.is_empty());
+            return self.dial_server(
+                state,
+                Link::new(connect_unix(Path::new(address))?, None, liveness())?,
+                until,
+                left,
+            );
+        }
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        let resolved = resolve(address, time_left / if left.is_empty() { 1 } else { 2 })?;
+        let mut last = Error::disconnected("the host has no address");
+        for (at, resolved_address) in resolved.iter().enumerate() {
+            let timeout = attempt_timeout(deadline, left.is_empty() && at + 1 == resolved.len());
             let start = |config: &Arc<ClientConfig>| {
                 ClientConnection::new(Arc::clone(config), crate::tls::server_name(address)?)
                     .map_err(|error| error.to_string())
             };
-            Link::new(
-                connect_tcp(address, timeout)?,
-                tls.as_ref().map(start).transpose().map_err(Error::invalid)?,
-                liveness,
-            )?
+            let tls = tls.as_ref().map(start).transpose().map_err(Error::invalid)?;
+            let link = connect_tcp(*resolved_address, timeout).and_then(|socket| Link::new(socket, tls, liveness()));
+            match link.and_then(|link| self.dial_server(state, link, deadline.min(Instant::now() + timeout), left)) {
+                Ok(dialed) => return Ok(dialed),
+                Err(error) if last.status == CORERING_ERROR_DISCONNECTED || error.status == CORERING_ERROR_BUSY => {
+                    last = error;
+                }
+                Err(_) => {}
+            }
+        }
+        Err(last)
+    }
+
+    fn dial_server(
+        &self,
+        state: &mut DialState,
+        mut link: Link,
+        deadline: Instant,
+        left: &mut VecDeque<String>,
+    ) -> Result<Dialed> {
+        let Target::Servers { accepts_follower, group, .. } = &self.target else {
+            unreachable!("the caller has checked")
         };
-        let deadline = deadline.min(Instant::now() + timeout);
         let ConnectOptions { user, password, .. } = &self.options;
         if user.is_some() || password.is_some() {
             let words = [b"AUTH", user.as_deref().unwrap_or(b"default"), password.as_deref().unwrap_or_default()];
@@ -225,6 +259,7 @@ impl Dialer {
             return Err(Error::new(CORERING_ERROR_BUSY, format!("the leader is {leader}")));
         }
         let nodes = line.strip_prefix("+OK").ok_or_else(|| refusal(&line))?;
+        self.identity.check_server(nodes)?;
         let nodes: Vec<String> = nodes.split(' ').filter_map(with_port).take(ADDRESSES_MAX).collect();
         self.first_nodes.get_or_init(|| nodes.clone());
         lock(&self.nodes).clone_from(&nodes);
@@ -241,6 +276,10 @@ impl Dialer {
         options: Option<&Options>,
         deadline: Instant,
     ) -> Result<Dialed> {
+        let known = self.identity.directory();
+        let (path, check) =
+            (known.unwrap_or(path), |path| options.map_or(Ok(()), |it| self.identity.check_directory(path, it)));
+        known.map_or(Ok(()), check)?;
         let mut connect = || {
             let dir = Directory::open(path)?;
             if dir.is_free() {
@@ -274,6 +313,8 @@ impl Dialer {
             }
             (result, _) => result,
         }
+        // At the first connection, only an owner shows that the database is complete.
+        .and_then(|dialed| if known.is_some() { Ok(dialed) } else { check(path).map(|()| dialed) })
         .inspect(|_| _ = self.first_nodes.get_or_init(Vec::new))
     }
 

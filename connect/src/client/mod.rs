@@ -5,6 +5,7 @@ mod calls;
 mod channel;
 mod dial;
 mod groups;
+mod identity;
 mod keyspaces;
 mod link;
 mod load;
@@ -12,6 +13,7 @@ mod locks;
 mod options;
 mod prepared;
 mod reads;
+mod resolve;
 mod transaction;
 mod watch;
 mod writes;
@@ -103,7 +105,8 @@ impl Connection {
     }
 
     fn open(target: Target, options: ConnectOptions) -> Result<Connection> {
-        let connection = Connection::over(Channel::new(Dialer::new(target, options, OpenKeyspaces::default()))?)?;
+        let dialer = Dialer::new(target, options, OpenKeyspaces::default(), Arc::default());
+        let connection = Connection::over(Channel::new(dialer)?)?;
         connection.channel.connect(connection.replica.as_ref().and_then(Replica::without_leader)).map(|()| connection)
     }
 

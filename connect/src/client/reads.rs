@@ -35,7 +35,8 @@ impl Replica {
             }
             _ => return Ok(None),
         }
-        let channel = Channel::new(Dialer::new(target, options, leader.dialer.keyspaces.clone()))?;
+        let Dialer { keyspaces, identity, .. } = &leader.dialer;
+        let channel = Channel::new(Dialer::new(target, options, keyspaces.clone(), Arc::clone(identity)))?;
         Ok(Some(Replica { channel, synced_replies: AtomicU64::new(0), unused_until: Mutex::new(Instant::now()) }))
     }
 

@@ -14,7 +14,7 @@ use corering_acl::{
     StandingRequest, User,
 };
 use corering_connect::groups::Group;
-use corering_connect::protocol::VERSION;
+use corering_connect::protocol::{CLUSTER_ID, VERSION};
 use corering_connect::server::{self, Access, Host, HostKind, Need};
 use corering_connect::status::corering_status::CORERING_ERROR_DENIED;
 use corering_engine::replication::ReadLevel;
@@ -88,7 +88,7 @@ fn calls<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
     })
 }
 
-/// `OK`, and the client addresses of all nodes. Also returns the engine that serves the connection.
+/// `OK`, and a cluster's id and the client addresses of its nodes. Also returns the engine that serves the connection.
 fn greeting(session: &Session, group: GroupId, needs_leader: bool) -> Result<(String, Arc<Shared>), CommandError> {
     let root = &session.thread().shared;
     let Some(cluster) = session.cluster() else {
@@ -117,7 +117,8 @@ fn greeting(session: &Session, group: GroupId, needs_leader: bool) -> Result<(St
             return Err(CommandError::text(format!("REDIRECT {}", leader.address)));
         }
     };
-    Ok((report.nodes.iter().fold("OK".into(), |line, node| format!("{line} {}", node.address)), shared))
+    let line = format!("OK {CLUSTER_ID}{:x}", groups.cluster_id());
+    Ok((report.nodes.iter().fold(line, |line, node| format!("{line} {}", node.address)), shared))
 }
 
 struct Caller {

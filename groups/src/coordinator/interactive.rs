@@ -61,6 +61,10 @@ impl Leader {
 }
 
 impl Groups {
+    pub fn cluster_id(&self) -> u64 {
+        self.config.cluster
+    }
+
     pub fn failover_timeout(&self) -> Duration {
         self.config.raft.failover
     }
