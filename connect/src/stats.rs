@@ -194,7 +194,7 @@ impl corering_stats {
             merges: sum(|s| s.counters.merges),
             stalls: sum(|s| s.counters.stalls),
             undurable_bytes: sum(|s| s.appended_lsn.saturating_sub(s.secured_lsn)),
-            replay_bytes: sum(|s| s.appended_lsn.saturating_sub(s.trimmed_lsn)),
+            replay_bytes: sum(|s| s.appended_lsn.saturating_sub(s.applied_lsn)),
             log_file_bytes: sum(|s| s.log_file_bytes),
             memory_bytes: sum(|s| s.memory_bytes),
             sealed_memtables: sum(|s| s.sealed_memtables),

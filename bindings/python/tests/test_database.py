@@ -175,6 +175,14 @@ def test_execute(db: corering.Database) -> None:
     assert db[b"{e}a"] == b"10"
 
 
+def test_a_checkpoint_leaves_nothing_to_replay(tmp_path: Path) -> None:
+    with corering.open(tmp_path, shards=1) as db:
+        db.update({b"%d" % n: bytes(1000) for n in range(20)})
+        assert db.stats().replay_bytes > 20_000
+        db.checkpoint()
+        assert db.stats().replay_bytes == 0
+
+
 @pytest.mark.backends("directory", "shared")
 def test_checkpoint_compaction_and_stats(db: corering.Database, tmp_path: Path) -> None:
     db[b"k"] = b"v"
