@@ -405,6 +405,10 @@ enum corering_open_flags
      * too. Not with READ_ONLY or MUST_NOT_EXIST.
      */
     CORERING_OPEN_SHARED = 64,
+    /**
+     * Let scans, counts and backups omit the keys of a damaged block, instead of returning CORRUPT.
+     */
+    CORERING_OPEN_SKIP_DAMAGED_BLOCKS = 128,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L
@@ -3492,9 +3496,9 @@ corering_status corering_set_deadline(uint64_t wait_ms);
  *   not copied.
  * Status: OK; INVALID_ARGUMENT, also if `dest` holds something else, such as another database's
  *   backup; INVALID_HANDLE; CLOSED; FORKED; LOCKED, if another backup to `dest` is in progress;
- *   POISONED; NO_SPACE; IO; CORRUPT, if the index of a table is damaged. Keys that the database
- *   has lost to a damaged block are missing from the backup too; `backup_lost_ranges` of
- *   `corering_stats` counts them.
+ *   POISONED; NO_SPACE; IO; CORRUPT, if a table is damaged; the earlier backup then stays. With
+ *   CORERING_OPEN_SKIP_DAMAGED_BLOCKS, keys that the database has lost to a damaged block are
+ *   missing from the backup too, and `backup_lost_ranges` of `corering_stats` counts them.
  * Safety: `dest` is zero-terminated.
  */
 corering_status corering_backup(struct corering_db *db, const char *dest);

@@ -301,6 +301,8 @@ struct open_options {
     bool shared = false;
     /// A database that is created with a key is encrypted, and opens only with that key.
     corering::encryption_key encryption_key{};
+    /// Lets scans, counts and backups omit the keys of a damaged block, instead of failing.
+    bool skip_damaged_blocks = false;
 };
 
 /// A duration in options. Each option documents what zero means. A negative duration, such as

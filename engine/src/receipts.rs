@@ -17,17 +17,18 @@
 
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
-use corering_base::ids::{CommitTs, Expiry, FencingToken, Keyspace, Kind, ShardId};
+use corering_base::ids::{CommitTs, Expiry, FencingToken, Kind, ShardId};
 use corering_base::ring::Ring;
 use corering_format::block::Op;
 use corering_format::record::OpRef;
 use corering_txn::lock::Grant;
 
+pub(crate) use corering_format::superblock::RECEIPTS;
+
 use crate::client::Client;
 use crate::shard::{Released, UpdateResult};
 use crate::wire::Wire;
 
-pub(crate) const RECEIPTS: Keyspace = Keyspace(0xff12);
 /// How long a receipt is kept, by the clock that expires keys.
 pub const RECEIPT_TTL_MS: u64 = 10 * 60 * 1000;
 

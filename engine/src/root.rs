@@ -5,7 +5,7 @@
 //! superblock is never ahead of the one on disk.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use corering_base::error::Result;
 use corering_base::ids::CommitTs;
@@ -63,6 +63,8 @@ pub struct Root {
     boot: u64,
     /// The longest unsynced lease that is durably recorded for this boot. Read without the lock.
     promised_ms: AtomicU64,
+    /// [`Superblock::needs_0_2`], likewise.
+    is_format_raised: AtomicBool,
     clock: Arc<WallClock>,
     /// The identity of the superblock's file, or zero if it is unknown.
     file_identity: u64,
@@ -87,8 +89,8 @@ impl Root {
         let clock = Arc::new(WallClock::new(clock, record.latest_ms, record.set_backs));
         let grace_until_ms = clock.monotonic_ms() + lost_lease_ms(&record, boot);
         let file_identity = mirror.as_ref().map_or(0, MirrorFile::identity);
-        let state = Mutex::new((mirror, record));
-        Root { state, boot, promised_ms: AtomicU64::new(0), clock, file_identity, grace_until_ms }
+        let (state, is_format_raised) = (Mutex::new((mirror, record)), AtomicBool::new(record.needs_0_2));
+        Root { state, boot, promised_ms: AtomicU64::new(0), is_format_raised, clock, file_identity, grace_until_ms }
     }
 
     /// Returns whether the database is a file-by-file copy of one that was not closed.
@@ -160,6 +162,20 @@ impl Root {
             return Ok(());
         }
         self.change(|record| record.reserved_commits = CommitTs(reserved.0.saturating_add(REPLICA_SLACK))).map(drop)
+    }
+
+    /// Whether release 0.1.0 refuses the database.
+    pub fn is_format_raised(&self) -> bool {
+        self.is_format_raised.load(Ordering::Acquire)
+    }
+
+    /// Must precede the first write that release 0.1.0 would misread.
+    pub fn raise_format(&self) -> Result<()> {
+        if !self.is_format_raised() {
+            self.change(|record| record.needs_0_2 = true)?;
+            self.is_format_raised.store(true, Ordering::Release);
+        }
+        Ok(())
     }
 
     /// Persists the current time and the clock's set-backs. Returns the persisted time.

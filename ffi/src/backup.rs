@@ -33,9 +33,9 @@ pub(crate) fn path<'a>(what: &'static str, text: &'a CStr) -> Result<&'a Path, F
 ///   not copied.
 /// Status: OK; INVALID_ARGUMENT, also if `dest` holds something else, such as another database's
 ///   backup; INVALID_HANDLE; CLOSED; FORKED; LOCKED, if another backup to `dest` is in progress;
-///   POISONED; NO_SPACE; IO; CORRUPT, if the index of a table is damaged. Keys that the database
-///   has lost to a damaged block are missing from the backup too; `backup_lost_ranges` of
-///   `corering_stats` counts them.
+///   POISONED; NO_SPACE; IO; CORRUPT, if a table is damaged; the earlier backup then stays. With
+///   CORERING_OPEN_SKIP_DAMAGED_BLOCKS, keys that the database has lost to a damaged block are
+///   missing from the backup too, and `backup_lost_ranges` of `corering_stats` counts them.
 /// Safety: `dest` is zero-terminated.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_backup(db: *mut corering_db, dest: *const c_char) -> corering_status {

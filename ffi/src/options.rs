@@ -67,6 +67,8 @@ pub enum corering_open_flags {
     /// takes over. The handle works like that of `corering_connect`, and has the calls about a directory
     /// too. Not with READ_ONLY or MUST_NOT_EXIST.
     CORERING_OPEN_SHARED = 64,
+    /// Let scans, counts and backups omit the keys of a damaged block, instead of returning CORRUPT.
+    CORERING_OPEN_SKIP_DAMAGED_BLOCKS = 128,
 }
 use corering_open_flags::*;
 
@@ -211,7 +213,8 @@ impl corering_options {
             | CORERING_OPEN_READ_ONLY as u32
             | CORERING_OPEN_COMPRESS_NONE as u32
             | CORERING_OPEN_COMPRESS_ZSTD as u32
-            | CORERING_OPEN_SHARED as u32;
+            | CORERING_OPEN_SHARED as u32
+            | CORERING_OPEN_SKIP_DAMAGED_BLOCKS as u32;
         check_flags("flags", self.flags, known)?;
         check_zero("reserved", self.reserved)?;
         let default = Options::default();
@@ -238,6 +241,7 @@ impl corering_options {
             new_shards: None,
             encryption_key: crate::encryption::optional_key(caller, self.encryption_key, self.encryption_key_len)?,
             inbox_len: or_default(self.inbox_len.into(), default.inbox_len.into()) as u32,
+            skip_damaged_blocks: has(CORERING_OPEN_SKIP_DAMAGED_BLOCKS),
             pin_threads: has(CORERING_OPEN_PIN_THREADS),
             compression: match (has(CORERING_OPEN_COMPRESS_NONE), has(CORERING_OPEN_COMPRESS_ZSTD)) {
                 (false, false) => Compression::Lz4,

@@ -240,7 +240,7 @@ impl Leader {
     }
 
     async fn load_decisions(&self) -> Result<()> {
-        let client = self.client.ignoring_intents();
+        let client = self.client.ignoring_intents().skipping_damaged_blocks();
         let snapshot = client.snapshot_async().await?;
         let mut records = client.scan_once(&snapshot, ScanRange::prefix(DecisionRecord::KEYSPACE, PREFIX)).await?;
         while let Some((key, value)) = records.next_ref()? {

@@ -18,7 +18,8 @@ pub async fn scan_all_keys(
     executor: &Rc<dyn Executor>,
     mut visit: impl FnMut(Keyspace, &[u8], ValueRef<'_>) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let snapshot = client.ignoring_intents().snapshot_async().await?;
+    let client = client.ignoring_intents().skipping_damaged_blocks();
+    let snapshot = client.snapshot_async().await?;
     for keyspace in (0..DATABASES).map(Keyspace) {
         let mut scan = client.scan_async(&snapshot, ScanRange::all(keyspace)).await?;
         loop {

@@ -11,7 +11,9 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use corering_engine::prepared::IntentSet;
-use corering_engine::{Client, CommitTs, Error, Expiry, Keyspace, ScanRange, Snapshot, WriteBatch, WriteOptions};
+use corering_engine::{
+    Client, CommitTs, Error, Expiry, Keys, Keyspace, ScanRange, Snapshot, Tx, WriteBatch, WriteOptions,
+};
 use futures_lite::future;
 
 use super::METADATA;
@@ -37,7 +39,16 @@ pub async fn run<F: Future<Output = ()>>(
 ) -> Result<(), Error> {
     let options = ctx.write_options(Expiry::NEVER);
     databases(keyspace).try_for_each(|database| ctx.client().revoke_refills(Keyspace(database)))?;
-    Sweep { client: ctx.client(), databases: databases(keyspace), options, yield_now }.run().await?;
+    match (Sweep { client: ctx.client(), databases: databases(keyspace), options, yield_now }).run().await {
+        // Only a range delete reaches the keys of a damaged block.
+        Err(Error::Corrupt { .. }) => {
+            let delete = move |tx: &mut Tx<'_>| {
+                databases(keyspace).try_for_each(|database| tx.delete_range(ScanRange::all(Keyspace(database))))
+            };
+            ctx.client().run_over(Keys::All, Vec::new(), options, delete).await?;
+        }
+        swept => swept?,
+    }
     ctx.services.blocked_clients.wake_all_consumers();
     ctx.services.field_expiry.request_pruning();
     if ctx.notifies() {
@@ -56,10 +67,14 @@ pub fn flush_op(keyspace: Option<Keyspace>) -> Operation {
         let mut keys = Vec::new();
         for keyspace in databases(keyspace).map(Keyspace) {
             tx.revoke_refills(keyspace);
-            tx.scan_stored(ScanRange::all(keyspace), |key, _| {
+            let scanned = tx.scan_stored(ScanRange::all(keyspace), |key, _| {
                 keys.push((keyspace, key.to_vec()));
                 true
-            })?;
+            });
+            match scanned {
+                Err(Error::Corrupt { .. }) => tx.delete_range(ScanRange::all(keyspace))?,
+                scanned => scanned?,
+            }
         }
         keys.iter().try_for_each(|(keyspace, key)| tx.delete(*keyspace, key))?;
         Ok((Response::Ok, vec![Notification::Flushed(keyspace)]))
@@ -68,6 +83,7 @@ pub fn flush_op(keyspace: Option<Keyspace>) -> Operation {
 
 /// Completes the flushes that an earlier server run left unfinished.
 pub fn finish_interrupted(client: &Client) -> Result<(), Error> {
+    let client = &client.skipping_damaged_blocks();
     future::block_on(async {
         let snapshot = client.ignoring_intents().snapshot_async().await?;
         let mut intents = client.scan_once(&snapshot, ScanRange::prefix(METADATA, INTENT_PREFIX)).await?;

@@ -41,6 +41,12 @@ pub fn backup_command() -> Command {
                 .action(ArgAction::SetTrue)
                 .help("Replace the backup in DEST even if it is of another database"),
         )
+        .arg(
+            Arg::new("skip-damaged-blocks")
+                .long("skip-damaged-blocks")
+                .action(ArgAction::SetTrue)
+                .help("Complete the backup, and replace the one in DEST, even if keys were lost with a damaged block"),
+        )
         .arg(encryption::key_flag())
         .arg(json_flag())
         .after_help(
@@ -102,6 +108,7 @@ pub fn run_backup(matches: &ArgMatches) -> Result<(), Failure> {
     let dest = std::path::absolute(&dest).map_err(|error| Failure::usage(format!("{}: {error}", dest.display())))?;
     let mut options = BackupOptions::default();
     options.replace_other = matches.get_flag("replace");
+    options.skip_damaged_blocks = matches.get_flag("skip-damaged-blocks");
     let report = match backup_via_server(&dir, &dest, options)? {
         Some(report) => report,
         None => backups::as_json(&backup_offline(&dir, &dest, options, encryption::key(matches)?)?),

@@ -49,7 +49,7 @@ pub fn export_command() -> Command {
         .about("Write the keys and functions of a closed database as an RDB file for Redis or Valkey")
         .after_help("For a running server or a cluster, use `redis-cli --rdb FILE`.")
         .arg(path_arg("file", "FILE", "The new RDB file; - for standard output").required(true));
-    with_settings(command, &["export-for"])
+    with_settings(command, &["export-for", "skip-damaged-blocks"])
 }
 
 fn load_settings(matches: &ArgMatches) -> Result<Settings, Failure> {

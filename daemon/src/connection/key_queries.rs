@@ -20,14 +20,18 @@ impl Session {
         Ok(self.client().key_counts().await?)
     }
 
-    /// Counts all keys and returns the counts. `None` if another count is running, or if too little
-    /// is in memory to keep the counts accurate for long.
+    /// Counts all keys and returns the counts. `None` if another count is running, if too little is
+    /// in memory to keep the counts accurate for long, or if a database has a damaged block.
     pub async fn count_all_keys(&self) -> Result<Option<Vec<KeyCount>>, CommandError> {
         let Some(mut counting) = self.client().count_keys(DATABASES)? else { return Ok(None) };
-        while counting.pass(ENTRIES_PER_YIELD)? {
-            self.yield_now().await;
+        loop {
+            match counting.pass(ENTRIES_PER_YIELD) {
+                Ok(true) => self.yield_now().await,
+                Ok(false) => return self.exact_key_counts().await,
+                Err(corering_engine::Error::Corrupt { .. }) => return Ok(None),
+                Err(error) => return Err(error.into()),
+            }
         }
-        self.exact_key_counts().await
     }
 
     /// Answers a query without a scan, if possible.

@@ -199,8 +199,12 @@ impl Session {
 
     /// Feeds `key_scan` all keys of its ranges, from one snapshot.
     pub async fn scan_keys(&self, key_scan: &mut dyn KeyScan) -> CommandResult {
+        self.scan_keys_with(self.client(), key_scan).await
+    }
+
+    pub async fn scan_keys_with(&self, client: &corering_engine::Client, key_scan: &mut dyn KeyScan) -> CommandResult {
         // The command has waited for the intents that stood when it arrived.
-        let client = self.client().ignoring_intents();
+        let client = client.ignoring_intents();
         let snapshot = client.view()?;
         let mut range = Some(key_scan.begin());
         let mut seen = 0_usize;

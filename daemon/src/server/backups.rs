@@ -29,6 +29,8 @@ use crate::connection::saves::shared_backup;
 const PATH_LEN_MAX: u64 = 4096;
 /// Allows the backup to replace that of another database. No path contains a zero byte.
 const REPLACE: &[u8] = b"replace\0";
+/// Follows that, and allows a backup without the keys of damaged blocks.
+const SKIP_DAMAGE: &[u8] = b"skip-damaged-blocks\0";
 
 /// A socket path that is short enough however deep the directory is. It is valid while the
 /// directory is open.
@@ -92,10 +94,12 @@ impl BackupServer {
 
 fn handle_request(mut client: UnixStream, source: &BackupSource, cluster: Option<&dyn Cluster>) -> io::Result<()> {
     let mut path = Vec::new();
-    (&mut client).take(REPLACE.len() as u64 + PATH_LEN_MAX).read_to_end(&mut path)?;
+    (&mut client).take((REPLACE.len() + SKIP_DAMAGE.len()) as u64 + PATH_LEN_MAX).read_to_end(&mut path)?;
     let mut options = BackupOptions::default();
     options.replace_other = path.starts_with(REPLACE);
-    let dest = Path::new(OsStr::from_bytes(path.strip_prefix(REPLACE).unwrap_or(&path)));
+    let path = path.strip_prefix(REPLACE).unwrap_or(&path);
+    options.skip_damaged_blocks = path.starts_with(SKIP_DAMAGE);
+    let dest = Path::new(OsStr::from_bytes(path.strip_prefix(SKIP_DAMAGE).unwrap_or(path)));
     cluster.inspect(|cluster| cluster.note_backup());
     let report = match cluster.filter(|cluster| cluster.groups().is_grown()) {
         Some(cluster) => back_up_groups(cluster, dest, options),
@@ -109,6 +113,9 @@ fn handle_request(mut client: UnixStream, source: &BackupSource, cluster: Option
 }
 
 fn back_up_groups(cluster: &dyn Cluster, dest: &Path, options: BackupOptions) -> Result<Value, Failure> {
+    if options.skip_damaged_blocks {
+        return Err(Failure::usage("with several groups, skip-damaged-blocks must be set at the nodes"));
+    }
     let options =
         ClusterBackupOptions { replace_other: options.replace_other, ..shared_backup(dest).map_err(Failure::usage)? };
     let report = cluster.back_up_groups(options).map_err(|reason| Failure::new(exit::DISK, reason))?;
@@ -122,7 +129,7 @@ pub fn create_backup(engine: &Engine, dest: &Path, options: BackupOptions) -> Re
     if !dest.is_absolute() {
         return Err(Failure::usage(format!("{}: the backup directory must be an absolute path", dest.display())));
     }
-    // A damaged block does not prevent a backup.
+    // The backup itself decides about damaged blocks.
     if is_incomplete(&engine.client()).unwrap_or(false) {
         return Err(Failure::usage("the database holds only a part of an import, or of its source's snapshot"));
     }
@@ -151,6 +158,9 @@ pub fn request_backup(dir: &Path, dest: &Path, options: BackupOptions) -> io::Re
     };
     if options.replace_other {
         server.write_all(REPLACE)?;
+    }
+    if options.skip_damaged_blocks {
+        server.write_all(SKIP_DAMAGE)?;
     }
     server.write_all(dest.as_os_str().as_bytes())?;
     server.shutdown(std::net::Shutdown::Write)?;

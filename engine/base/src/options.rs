@@ -149,6 +149,9 @@ pub struct Options {
     /// The master key for encryption at rest. A database that is created with a key is encrypted,
     /// and opens only with that key; see [`Error::is_wrong_key`]. Default: no encryption.
     pub encryption_key: Option<EncryptionKey>,
+    /// Let scans, counts and backups omit the keys of a damaged block, instead of failing with
+    /// [`Error::Corrupt`]. Default: `false`.
+    pub skip_damaged_blocks: bool,
 }
 
 impl Default for Options {
@@ -169,6 +172,7 @@ impl Default for Options {
             pin_threads: false,
             compression: Compression::default(),
             encryption_key: None,
+            skip_damaged_blocks: false,
         }
     }
 }

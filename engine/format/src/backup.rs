@@ -192,6 +192,7 @@ mod tests {
             latest_ms: 0,
             set_backs: SetBacks::default(),
             has_segment_markers: true,
+            needs_0_2: false,
             is_replica: false,
             slots: None,
         };

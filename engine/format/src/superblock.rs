@@ -10,7 +10,8 @@
 //! `set_backs` (`set_backs.rs`) is zero-padded to two pairs; further pairs extend the record.
 //! Version 4 marks a replica (`replication/`) and has the layout of version 3, so that builds
 //! without replication reject it. Version 2 ends before `file_identity`; builds that wrote it made
-//! no segment markers (`segment_marker.rs`).
+//! no segment markers (`segment_marker.rs`). Versions 5 and 6 are 3 and 4 for a database that has
+//! held [data which release 0.1.0 would misread](is_misread_by_0_1).
 //!
 //! In a cluster with several groups, bytes 34 to 40 are `| 1 | first slot | end slot |`, two bytes
 //! each. Earlier builds require zeros there, and so reject the database.
@@ -19,10 +20,12 @@
 
 use std::ops::Range;
 
-use corering_base::ids::{CommitTs, Epoch};
+use corering_base::ids::{CommitTs, Epoch, Keyspace};
 use corering_base::now::SetBacks;
 use corering_base::slots::SlotRange;
 
+use super::commit_outcome::COMMIT_OUTCOMES;
+use super::edits::EDITS;
 use super::le::{fixed_u16, fixed_u64, is_zero};
 use super::set_backs::{self, PAIR_LEN};
 
@@ -50,9 +53,21 @@ const _: () = assert!(SHARDS.end == 34 && HISTORY_AFTER.end == 72 && SET_BACKS.e
 const FORMAT_VERSION: u16 = 3;
 /// The format version of a replica.
 const REPLICA_VERSION: u16 = 4;
+/// The same two for a database with [`Superblock::needs_0_2`].
+const FORMAT_VERSION_0_2: u16 = 5;
+const REPLICA_VERSION_0_2: u16 = 6;
+/// A receipt that is ignored merely stays beyond its expiry.
+pub const RECEIPTS: Keyspace = Keyspace(0xff12);
 /// The previous format version, and its length.
 const PREVIOUS_VERSION: u16 = 2;
 const PREVIOUS_LEN: usize = JOURNAL_SALT.end;
+
+/// Whether release 0.1.0 would ignore the meaning of this internal keyspace: range tombstones, prepared
+/// transactions, named keyspaces, queues and so on.
+#[inline]
+pub fn is_misread_by_0_1(keyspace: Keyspace) -> bool {
+    keyspace > EDITS && keyspace != COMMIT_OUTCOMES && keyspace != RECEIPTS
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Superblock {
@@ -90,6 +105,8 @@ pub struct Superblock {
     /// The database is a replica: data not in its tables is in the Raft log, and its own logs are
     /// not written. Implies `has_segment_markers`.
     pub is_replica: bool,
+    /// Release 0.1.0 must refuse the database. Implies `has_segment_markers`.
+    pub needs_0_2: bool,
     /// Set if the database is one of several groups. Saving a smaller range is the commit point of
     /// a split.
     pub slots: Option<SlotRange>,
@@ -107,7 +124,7 @@ impl std::fmt::Display for BadSuperblock {
         match self {
             BadSuperblock::Length(len) => write!(f, "a superblock of {len} bytes; {SUPERBLOCK_LEN} expected"),
             BadSuperblock::Version(v) => {
-                write!(f, "format version {v}; this program reads versions {PREVIOUS_VERSION} to {REPLICA_VERSION}")
+                write!(f, "format version {v}; this program reads versions {PREVIOUS_VERSION} to {REPLICA_VERSION_0_2}")
             }
             BadSuperblock::Fields(what) => f.write_str(what),
         }
@@ -122,10 +139,12 @@ impl Superblock {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let version = match (self.has_segment_markers, self.is_replica) {
-            (true, false) => FORMAT_VERSION,
-            (true, true) => REPLICA_VERSION,
-            (false, _) => PREVIOUS_VERSION,
+        let version = match (self.has_segment_markers, self.is_replica, self.needs_0_2) {
+            (true, false, false) => FORMAT_VERSION,
+            (true, true, false) => REPLICA_VERSION,
+            (true, false, true) => FORMAT_VERSION_0_2,
+            (true, true, true) => REPLICA_VERSION_0_2,
+            (false, ..) => PREVIOUS_VERSION,
         };
         let mut out = vec![0; SET_BACKS.start];
         out[VERSION].copy_from_slice(&version.to_le_bytes());
@@ -158,8 +177,8 @@ impl Superblock {
         }
         let version = fixed_u16(bytes, VERSION);
         let set_backs = match version {
-            FORMAT_VERSION | REPLICA_VERSION if bytes.len() < SUPERBLOCK_LEN => None,
-            FORMAT_VERSION | REPLICA_VERSION => set_backs::decode(&bytes[SET_BACKS.start..]),
+            FORMAT_VERSION..=REPLICA_VERSION_0_2 if bytes.len() < SUPERBLOCK_LEN => None,
+            FORMAT_VERSION..=REPLICA_VERSION_0_2 => set_backs::decode(&bytes[SET_BACKS.start..]),
             PREVIOUS_VERSION => (bytes.len() == PREVIOUS_LEN).then_some(SetBacks::NONE),
             _ => return Err(BadSuperblock::Version(version)),
         };
@@ -187,7 +206,8 @@ impl Superblock {
             latest_ms: if has_segment_markers { fixed_u64(bytes, LATEST_MS) } else { 0 },
             set_backs,
             has_segment_markers,
-            is_replica: version == REPLICA_VERSION,
+            is_replica: matches!(version, REPLICA_VERSION | REPLICA_VERSION_0_2),
+            needs_0_2: version >= FORMAT_VERSION_0_2,
             slots,
         };
         if found.shards == 0 || found.vnodes == 0 {
@@ -229,6 +249,7 @@ mod tests {
             ]),
             has_segment_markers: true,
             is_replica: false,
+            needs_0_2: false,
             slots: None,
         };
         let mut expected = vec![3, 0, 0, 2, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8, 3, 0, 0, 0, 0, 0, 0, 0];
@@ -266,6 +287,11 @@ mod tests {
         expected[34..40].copy_from_slice(&[1, 0, 0, 0x20, 0, 0x40]);
         let superblock = Superblock { slots: SlotRange::new(8192, 16_384), ..superblock };
         assert_eq!((Superblock::decode(&expected), superblock.encode()), (Ok(superblock), expected.clone()));
+        for (version, is_replica) in [(5, false), (6, true)] {
+            expected[0] = version;
+            let superblock = Superblock { is_replica, needs_0_2: true, ..superblock };
+            assert_eq!((Superblock::decode(&expected), superblock.encode()), (Ok(superblock), expected.clone()));
+        }
         expected[0] = 9;
         assert_eq!(Superblock::decode(&expected), Err(BadSuperblock::Version(9)));
     }

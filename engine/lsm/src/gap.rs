@@ -8,6 +8,7 @@
 //! the damaged block.
 
 use std::fmt;
+use std::ops::Bound;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,17 +19,20 @@ use corering_format::bloom;
 use corering_format::bloom::{BloomBuilder, BloomRef};
 use corering_format::lost_keys::LostKeys;
 use corering_format::manifest::{KeyBound, TableMeta};
-use corering_format::range_tombstone::RANGE_TOMBSTONES;
+use corering_format::range_tombstone::{RANGE_TOMBSTONES, RangeTombstone};
 use corering_format::table_index::{BlockHandle, IndexBuilder};
 use corering_runtime::{Executor, Fs};
 
 use super::file::{Table, TableIdentity};
 use super::lost_keys::lost_keys_of;
+use super::merge::Direction;
+use super::range::Range;
 use super::table_set::Run;
 use super::writer::write_parts;
 
 /// Enough keys to set every bit of a bloom filter with one group.
 const FILTER_KEYS: u64 = 4096;
+const SHOWN_KEY_LEN: usize = 256;
 
 /// The table that held the lost keys. Its bloom filter shows which keys it may have had; without a
 /// table, any key may be lost.
@@ -123,6 +127,23 @@ impl Gap {
         self.has_newest && (self.upper.0, &self.upper.1[..]) == (keyspace, key)
     }
 
+    /// The keys of `range` that are in the gap, if any.
+    pub(super) fn within(&self, range: &Range) -> Option<RangeTombstone> {
+        let bound = |direction, (keyspace, key): &(Keyspace, Vec<u8>)| {
+            let own = if *keyspace == range.keyspace { Bound::Included(&key[..]) } else { Bound::Unbounded };
+            range.clamp(direction, own).map(<[u8]>::to_vec)
+        };
+        let (lower, upper) = (bound(Direction::Forward, &self.lower), bound(Direction::Reverse, &self.upper));
+        RangeTombstone::new(range.keyspace, lower.as_ref(), upper.as_ref())
+            .filter(|_| (self.lower.0..=self.upper.0).contains(&range.keyspace))
+    }
+
+    /// The error of a scan that reaches the gap.
+    pub(super) fn error(&self) -> Error {
+        let path = self.source.0.as_ref().map_or(Path::new(""), |table| table.path());
+        lost_keys_error(path, &self.lower.1, &self.upper.1)
+    }
+
     /// The part up to and including the key; `None` if the gap starts after it.
     pub fn up_to(mut self, keyspace: Keyspace, key: &[u8]) -> Option<Gap> {
         if (self.lower.0, &self.lower.1[..]) > (keyspace, key) {
@@ -147,6 +168,15 @@ impl Gap {
         let (keyspace, key) = &other.lower;
         other.lower <= self.upper || (*keyspace == self.upper.0 && key.strip_suffix(&[0]) == Some(&self.upper.1[..]))
     }
+}
+
+/// The error of whatever needs all the keys from `first` to `last`, which a table has lost.
+pub fn lost_keys_error(table: &Path, first: &[u8], last: &[u8]) -> Error {
+    let [first, last] = [first, last].map(|key| key[..key.len().min(SHOWN_KEY_LEN)].escape_ascii());
+    let what = format!(
+        "keys from \"{first}\" to \"{last}\" were lost with a damaged block; write or delete them, then compact"
+    );
+    Error::corrupt(table, 0, what)
 }
 
 fn successor((keyspace, mut key): (Keyspace, Vec<u8>)) -> (Keyspace, Vec<u8>) {
@@ -288,11 +318,7 @@ impl Table {
 
     /// What a check reports of a gap table.
     pub(super) fn lost_keys_error(&self) -> Error {
-        let (first, last) = (self.meta().lower.prefix().escape_ascii(), self.meta().upper.prefix().escape_ascii());
-        let what = format!(
-            "keys from \"{first}\" to \"{last}\" were lost with a damaged block; write or delete them, then compact"
-        );
-        Error::corrupt(self.path(), 0, what)
+        lost_keys_error(self.path(), self.meta().lower.prefix(), self.meta().upper.prefix())
     }
 
     /// The error for a read of a key in this gap table.

@@ -124,6 +124,39 @@ fn check_reads(state: &ReadState, gaps: &[(u64, Gap)], when: &str) {
             rows.reverse();
         }
         assert!(found == rows, "{direction:?}, {gaps:?}, {when}: {} of {}", found.len(), rows.len());
+        check_strict_scans(state, gaps, direction, when);
+    }
+}
+
+/// A scan passes no lost key, and fails only within the bounds of a gap.
+fn check_strict_scans(state: &ReadState, gaps: &[(u64, Gap)], direction: Direction, when: &str) {
+    let mut keys = Vec::from_iter(0..KEYS);
+    if direction == Direction::Reverse {
+        keys.reverse();
+    }
+    let is_near_gap = |key: u64| {
+        let (before, after) = (name(key.saturating_sub(1)), name(key + 1));
+        gaps.iter().any(|(_, gap)| gap.lower <= (KS, after.clone()) && (KS, before.clone()) <= gap.upper)
+    };
+    let mut scan = MergedScan::single(state, Range::all(KS, direction), CommitTs::MAX).unwrap().skipping_gaps(false);
+    let mut left = &keys[..];
+    while !left.is_empty() {
+        let found = scan.next().map(|row| row.map(|(key, _)| key.to_vec()));
+        // The keys up to the next one that has a value or is lost.
+        let next = left.iter().position(|key| expected(*key, gaps) != Some(None));
+        let passed = &left[..next.map_or(left.len(), |next| next + 1)];
+        left = &left[passed.len()..];
+        match found {
+            Ok(found) => {
+                let last = next.map(|next| passed[next]);
+                assert!(last.is_none_or(|key| expected(key, gaps).is_some()), "{last:?} is lost, {gaps:?}, {when}");
+                assert_eq!(found, last.map(name), "{direction:?}, {gaps:?}, {when}");
+            }
+            Err(error) => {
+                assert!(passed.iter().any(|key| is_near_gap(*key)), "{error} at {passed:?}, {gaps:?}, {when}");
+                scan.restart(direction, std::ops::Bound::Excluded(&name(passed[passed.len() - 1]))).unwrap();
+            }
+        }
     }
 }
 

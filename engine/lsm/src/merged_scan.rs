@@ -1,7 +1,8 @@
 //! A merging iterator over all shards, in key order, at one snapshot.
 //!
 //! Guards: every key that has a value at the snapshot, in the shard that owns it, is returned
-//! exactly once. Tombstones and expired values are skipped.
+//! exactly once. Tombstones and expired values are skipped. A scan fails where it would pass keys that
+//! were lost with a damaged block, unless it was told to skip them.
 
 use std::ops::{Bound, Deref};
 use std::sync::Arc;
@@ -98,8 +99,11 @@ pub struct MergedScan<'a> {
     /// `None` if there are no range tombstones.
     window: Option<Box<ScanWindow>>,
     now: Now,
-    /// Some keys are lost to damage and are skipped.
+    /// A cursor has met a damaged block.
     has_gaps: bool,
+    skips_gaps: bool,
+    /// With gaps: where the keys begin that the scan has not passed yet.
+    ahead: Bound<Vec<u8>>,
     /// Known ranges without live values.
     deleted_ranges: Option<Arc<dyn DeletedRangeIndex>>,
     /// A row was unread since the last seek. While no cursor is selected, it is the first in the
@@ -133,13 +137,12 @@ struct TombstoneStreak {
 }
 
 impl<'a> MergedScan<'a> {
-    /// A scan of a single `ReadState` that includes expired values.
+    /// A scan of a single `ReadState` that includes expired values, and skips lost keys.
     pub fn single(state: &ReadState, range: Range, at: CommitTs) -> Result<MergedScan<'a>> {
-        MergedScan::new(vec![ScanPart { state, at, owns: None }], range, Now::default())
+        Ok(MergedScan::new(vec![ScanPart { state, at, owns: None }], range, Now::default())?.skipping_gaps(true))
     }
 
-    /// The cursors keep their sources alive, and the parts are dropped. Keys in damaged blocks are
-    /// skipped, unless a newer version exists elsewhere.
+    /// The cursors keep their sources alive, and the parts are dropped.
     pub fn new<S: Deref<Target = ReadState>>(
         parts: Vec<ScanPart<'a, S>>,
         range: Range,
@@ -178,9 +181,19 @@ impl<'a> MergedScan<'a> {
             window,
             now,
             has_gaps,
+            skips_gaps: false,
+            ahead: Bound::Unbounded,
             deleted_ranges: None,
             has_unread: false,
         })
+    }
+
+    /// Whether to skip the keys of damaged blocks that have no newer version, instead of failing.
+    #[must_use]
+    #[inline]
+    pub fn skipping_gaps(mut self, skips: bool) -> MergedScan<'a> {
+        self.skips_gaps = skips;
+        self
     }
 
     /// Makes the scan skip known deleted ranges while it moves forward.
@@ -203,6 +216,7 @@ impl<'a> MergedScan<'a> {
         self.range.seek_all(self.range.clamp(direction, from), &mut self.cursors)?;
         self.picker.restart(direction, &self.cursors);
         self.has_gaps = self.cursors.iter().any(|source| !source.cursor.gaps().is_empty());
+        self.ahead = if self.has_gaps { from.map(<[u8]>::to_vec) } else { Bound::Unbounded };
         Ok(())
     }
 
@@ -283,6 +297,7 @@ impl<'a> MergedScan<'a> {
             Ok(())
         } else {
             self.finish_in(direction);
+            self.has_gaps = false;
             Ok(())
         }
     }
@@ -399,7 +414,38 @@ impl<'a> MergedScan<'a> {
             .is_some_and(|trusted| i >= first + trusted)
     }
 
-    /// Returns the next key and value, or `None` at the end. After an error the scan is unusable.
+    /// Fails if keys may be lost before the one that the cursor `found` is at, or before the end of the
+    /// range.
+    #[cold]
+    fn refuse_gaps_before(&mut self, found: Option<usize>) -> Result<()> {
+        let (range, direction) = (&self.range, self.range.direction);
+        let next = found.and_then(|found| self.cursors[found].position()).map(Position::key);
+        let start = range.clamp(direction, self.ahead.as_ref().map(Vec::as_slice));
+        let end = next.map_or(range.start(direction.opposite()), Bound::Excluded);
+        let (lower, upper) = if direction == Direction::Forward { (start, end) } else { (end, start) };
+        let passed = Range { lower: lower.map(<[u8]>::to_vec), upper: upper.map(<[u8]>::to_vec), ..*range };
+        for ShardCursor { cursor, part, .. } in &self.cursors {
+            for gap in cursor.gaps().iter().filter(|gap| gap.has_newest) {
+                let is_deleted = |lost| self.window.as_ref().is_some_and(|it| it.deletes(*part, lost, gap.newest));
+                if gap.within(&passed).as_ref().is_some_and(|lost| !is_deleted(lost)) {
+                    return Err(gap.error());
+                }
+            }
+        }
+        if let Some(next) = next {
+            self.ahead = Bound::Excluded(next.to_vec());
+        }
+        Ok(())
+    }
+
+    /// Fails if the current key's version at the snapshot was in a damaged block.
+    #[cold]
+    fn refuse_lost_version(&self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
+        let mut gaps = self.cursors.iter().flat_map(|source| source.cursor.gaps());
+        gaps.find(|gap| !gap.has_newest && gap.covers(keyspace, key)).map_or(Ok(()), |gap| Err(gap.error()))
+    }
+
+    /// Returns the next key and value, or `None` at the end. After an error the scan must be restarted.
     #[allow(clippy::should_implement_trait)] // the item borrows from the scan
     #[inline(always)]
     pub fn next(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
@@ -501,6 +547,9 @@ impl<'a> MergedScan<'a> {
         if found.is_none() {
             self.picker.finish();
         }
+        if self.has_gaps && !self.skips_gaps {
+            self.refuse_gaps_before(found)?;
+        }
         Ok(found)
     }
 
@@ -588,6 +637,13 @@ impl<'a> MergedScan<'a> {
             if newest.is_none_or(|(known, ..)| known < position.ts) {
                 newest = Some((position.ts, position.has_value(&self.now), i));
             }
+        }
+        if self.has_gaps
+            && !self.skips_gaps
+            && newest.is_none()
+            && let Some((keyspace, key)) = self.current_key()
+        {
+            self.refuse_lost_version(keyspace, &key)?;
         }
         Ok(match newest {
             Some((version, _, i)) if version < self.cursors[i].deleted_below => Resolution::RangeDeleted,

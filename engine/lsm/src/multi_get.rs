@@ -66,7 +66,8 @@ impl<'a> PendingGet<'a> {
 
     #[inline(never)]
     fn get_unless_range_deleted(&self) -> Result<Lookup<'a>> {
-        Ok(self.state.range_tombstones.apply(self.keyspace, self.key, self.at, self.get_older()?))
+        let found = self.get_older().or_else(|_| self.state.get_undeleted(self.keyspace, self.key, self.at))?;
+        Ok(self.state.range_tombstones.apply(self.keyspace, self.key, self.at, found))
     }
 
     #[inline(never)]

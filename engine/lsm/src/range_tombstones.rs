@@ -239,6 +239,18 @@ impl RangeTombstones {
         (deleted_at, if direction == Direction::Forward { next } else { own })
     }
 
+    /// Whether a reader at `at` sees tombstones later than `newest` over all of `range`.
+    pub(super) fn deletes(&self, range: &RangeTombstone, newest: CommitTs, at: CommitTs) -> bool {
+        let mut key = &range.lower[..];
+        loop {
+            let (deleted_at, next) = self.span((range.keyspace, key), at, Direction::Forward);
+            match next.filter(|next| deleted_at > newest && range.covers(next.keyspace, &next.key)) {
+                Some(next) => key = &next.key,
+                None => return deleted_at > newest,
+            }
+        }
+    }
+
     /// Applies the tombstones to the result of a lookup at `at`.
     #[inline(always)]
     pub fn apply<'a>(&self, keyspace: Keyspace, key: &[u8], at: CommitTs, found: Lookup<'a>) -> Lookup<'a> {

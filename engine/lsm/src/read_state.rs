@@ -10,7 +10,7 @@ use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
 
 use super::Lookup;
-use super::file::ReadPurpose;
+use super::file::{ReadPurpose, Table};
 use super::mem_cursor::MemCursor;
 use super::memtable::Memtable;
 use super::merge::Positioned;
@@ -70,7 +70,23 @@ impl ReadState {
         if self.range_tombstones.is_empty() {
             return self.tables.get(keyspace, key, at);
         }
-        Ok(self.range_tombstones.apply(keyspace, key, at, self.tables.get(keyspace, key, at)?))
+        let found = self.tables.get(keyspace, key, at).or_else(|_| self.get_undeleted(keyspace, key, at))?;
+        Ok(self.range_tombstones.apply(keyspace, key, at, found))
+    }
+
+    /// Repeats a lookup in the tables that has failed, without those whose versions of the key a range
+    /// tombstone deletes. Damage in them does not matter.
+    #[cold]
+    pub(super) fn get_undeleted(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Result<Lookup<'_>> {
+        let version = self.range_tombstones.deleted_at(keyspace, key, at);
+        let tables = self.tables.runs().iter().flat_map(|run| run.tables_of(keyspace, key));
+        for table in tables.filter(|table| table.meta().max_ts >= version) {
+            match table.get(keyspace, key, Table::hash(keyspace, key), at)? {
+                Lookup::Missing => {}
+                found => return Ok(found),
+            }
+        }
+        Ok(if version == CommitTs::ZERO { Lookup::Missing } else { Lookup::Deleted { version } })
     }
 
     /// The newest version of the key, given its [hash](ReadState::hash). Returns `None` if a disk

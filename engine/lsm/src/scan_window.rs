@@ -2,6 +2,7 @@
 //! so the scan looks the tombstones up once per window instead of once per key.
 
 use corering_base::ids::{CommitTs, Keyspace};
+use corering_format::range_tombstone::RangeTombstone;
 
 use super::merge::Direction;
 use super::position::Position;
@@ -79,6 +80,12 @@ impl ScanWindow {
         }
         self.is_own = own > CommitTs::ZERO;
         (self.edge, self.is_valid, self.deleted_keys) = (nearest.cloned(), true, 0);
+    }
+
+    /// Whether tombstones delete every version up to `newest` of the keys of `range` in a shard.
+    pub fn deletes(&self, part: usize, range: &RangeTombstone, newest: CommitTs) -> bool {
+        self.own.deletes(range, CommitTs::ZERO, CommitTs::MAX)
+            || self.parts.get(part).is_some_and(|part| part.tombstones.deletes(range, newest, part.at))
     }
 
     /// The versions before this commit are deleted in the window.

@@ -49,7 +49,9 @@ pub async fn create_backup(
         check_lineage(&store, &source, record.db_id)?;
     }
     copy_keyring(&source, dest)?;
-    let result = async { write_backup(copier, Capture::take(client).await?, &source, &store).await }.await;
+    let skips_damage = options.skip_damaged_blocks || client.skips_damage;
+    let result =
+        async { write_backup(copier, Capture::take(client).await?, &source, &store, skips_damage).await }.await;
     if result.is_err() {
         // Free the space of unfinished files. The database may be on the same disk.
         let _ = store.clear_unfinished();
@@ -81,6 +83,7 @@ pub(super) async fn write_backup(
     capture: Capture,
     source: &Arc<dyn Fs>,
     store: &BackupStore,
+    skips_damage: bool,
 ) -> Result<Backup> {
     let Capture { at, wall_ms, superblock, mut shards } = capture;
     let mut writer = BackupWriter {
@@ -103,9 +106,17 @@ pub(super) async fn write_backup(
     for (shard, newest) in shards.iter().zip(written) {
         backup.shards.push(writer.copy_tables(shard, newest, backup.at).await?);
     }
+    let lost = lost_ranges(&backup);
+    if let Some(LostRange { first: (_, first), last: (_, last) }) = lost.first().filter(|_| !skips_damage) {
+        let (first, last) = (first.escape_ascii(), last.escape_ascii());
+        let what = format!(
+            "keys from \"{first}\" to \"{last}\" were lost with a damaged block, and an earlier backup may still have \
+             them; skip-damaged-blocks allows a backup without them"
+        );
+        return Err(Error::corrupt(source.root(), 0, what));
+    }
     store.publish(&backup)?;
     store.remove_unlisted_tables(&backup)?;
-    let lost = lost_ranges(&backup);
     for LostRange { first: (_, first), last: (_, last) } in &lost {
         let (first, last) = (first.escape_ascii(), last.escape_ascii());
         tracing::warn!("the backup lacks keys from \"{first}\" to \"{last}\", which were lost with a damaged block");

@@ -64,6 +64,7 @@ pub(crate) async fn merge_groups(
     let at = groups.iter().map(|group| group.image.at).fold(root.at, Ord::max);
     let superblock = Superblock {
         slots: None,
+        needs_0_2: true,
         set_backs: Default::default(),
         ..restored_superblock(root, last_issued(groups), &**host)
     };

@@ -82,6 +82,10 @@ pub struct BackupReport {
 pub struct BackupOptions {
     /// Replace a backup of another database. Without this, such a destination is refused.
     pub replace_other: bool,
+    /// Complete the backup although the database has lost keys with a damaged block, as if it had been
+    /// opened with [`Options::skip_damaged_blocks`](crate::Options). Without this, the backup fails
+    /// and the earlier one stays.
+    pub skip_damaged_blocks: bool,
 }
 
 /// The result of [`Engine::backup_with`].

@@ -55,6 +55,8 @@ impl SnapshotSource {
             shards.push(describe_shard((superblock.db_id, superblock.ring_version), handle.view.id, at, &runs));
             tables.push(set);
         }
+        // The receiver may run a build without the raised format. It raises the format itself.
+        let superblock = Superblock { needs_0_2: false, ..superblock };
         let backup = BackupRoot { at: client.last_commit(), wall_ms: latest_ms, superblock, shards };
         Ok(SnapshotSource { backup, source, _tables: tables })
     }

@@ -46,7 +46,7 @@ impl Client {
         if let Some((keys, bytes)) = sample_range(&shards, &range.clone().into(), &measure)? {
             return Ok(Estimate { keys, bytes });
         }
-        let mut scan = self.scan_within(snapshot, ScanRange { reverse: false, ..range })?;
+        let mut scan = self.skipping_damaged_blocks().scan_within(snapshot, ScanRange { reverse: false, ..range })?;
         let mut exact = Estimate::default();
         while let Some((key, stored)) = scan.next_stored()? {
             exact.keys += 1;

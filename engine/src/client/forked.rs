@@ -70,6 +70,7 @@ impl ForkTemplate {
             clock: Arc::new(WallClock::new(Arc::clone(&self.system_clock), unix_ms, set_backs)),
             durability: parent.durability,
             read_only: true,
+            skips_damage: parent.skips_damage,
             root: Arc::clone(&parent.root),
             sessions: Arc::clone(&parent.sessions),
             transactions: Arc::clone(&parent.transactions),

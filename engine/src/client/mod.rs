@@ -85,6 +85,7 @@ pub struct ClientShared {
     pub clock: Arc<dyn Clock>,
     pub durability: Durability,
     pub read_only: bool,
+    pub skips_damage: bool,
     pub root: Arc<Root>,
     pub sessions: Arc<Sessions>,
     pub transactions: Arc<Transactions>,
@@ -143,6 +144,7 @@ pub struct Client {
     /// The tag by which a `Follower` recognizes this client's writes, or zero for none.
     writer_tag: u64,
     ignores_intents: bool,
+    pub(crate) skips_damage: bool,
 }
 
 /// The context of a task that runs on a shard thread.
@@ -158,7 +160,19 @@ pub struct Local {
 
 impl Client {
     pub(crate) fn new(shared: Arc<ClientShared>) -> Client {
-        Client { shared, writer_tag: 0, ignores_intents: false }
+        Client { skips_damage: shared.skips_damage, shared, writer_tag: 0, ignores_intents: false }
+    }
+
+    /// Makes release 0.1.0 refuse the database from now on.
+    #[doc(hidden)]
+    pub fn raise_format(&self) -> Result<()> {
+        self.shared.root.raise_format()
+    }
+
+    /// Returns a client whose scans and counts omit the keys of a damaged block, instead of failing.
+    /// Scans in atomic operations follow [`Options::skip_damaged_blocks`](crate::Options) alone.
+    pub fn skipping_damaged_blocks(&self) -> Client {
+        Client { skips_damage: true, ..self.clone() }
     }
 
     /// Returns a client whose writes carry the tag `mark`, by which a [`crate::Follower`]

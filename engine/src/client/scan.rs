@@ -371,6 +371,9 @@ impl Client {
     ///
     /// The first scan blocks until the memtables are sorted. They are kept sorted from then on,
     /// which makes puts of new keys more expensive.
+    ///
+    /// The scan fails with [`Error::Corrupt`] at the keys of a damaged block; see
+    /// [`Client::skipping_damaged_blocks`].
     pub fn scan(&self, snapshot: &Snapshot, range: ScanRange) -> Result<Scan> {
         self.check_open()?;
         self.ensure_sorted()?;
@@ -438,7 +441,7 @@ impl Client {
             let owns = self.owner_filter(&state, handle.view.id, range.keyspace);
             ScanPart { state, at, owns }
         });
-        let scan = MergedScan::new(parts.collect(), range.into(), view.now())?;
+        let scan = MergedScan::new(parts.collect(), range.into(), view.now())?.skipping_gaps(self.skips_damage);
         Ok(scan.with_deleted_ranges(Arc::clone(&self.shared) as Arc<dyn DeletedRangeIndex>))
     }
 

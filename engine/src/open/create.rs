@@ -84,6 +84,7 @@ pub(super) fn new_superblock(host: &Arc<dyn Host>, shards: u16) -> Superblock {
         latest_ms: 0,
         set_backs: SetBacks::default(),
         has_segment_markers: true,
+        needs_0_2: false,
         is_replica: false,
         slots: None,
     }

@@ -21,7 +21,7 @@ use corering_base::options::Options;
 use corering_base::pending::Completer;
 use corering_format::mirror_file::MirrorFile;
 use corering_format::proposal::{ProposalHeader, ProposalRef};
-use corering_format::superblock::Superblock;
+use corering_format::superblock::{Superblock, is_misread_by_0_1};
 use corering_runtime::{Clock, Fs, Host};
 use corering_txn::snapshots::Snapshots;
 use corering_txn::timestamps::Timestamps;
@@ -165,7 +165,8 @@ impl FollowerDb {
             };
             let started = async {
                 let decided = commit_outcomes::resolve(&db.root, &mut db.home, &db.workers).await?;
-                Ok((decided, broadcast(&db.workers, |_, reply| OpenCommand::Follow(readers.clone(), reply)).await?))
+                let handles = broadcast(&db.workers, |_, reply| OpenCommand::Follow(readers.clone(), reply)).await?;
+                super::serve::raise_format_for(&db.root, &handles).map(|()| (decided, handles))
             };
             match started.await {
                 Ok((decided, handles)) => {
@@ -208,7 +209,19 @@ impl FollowerDb {
     /// last commit.
     pub fn enqueue(&mut self, proposal: Vec<u8>) -> Result<CommitTs> {
         let damaged = |damage: corering_format::damage::Damage| damage.in_file(&self.db.home.fs.root(), 0);
-        let ProposalHeader { through, reserved, now } = ProposalRef::decode(&proposal).map_err(damaged)?.head;
+        let decoded = ProposalRef::decode(&proposal).map_err(damaged)?;
+        let ProposalHeader { through, reserved, now } = decoded.head;
+        if !self.db.root.is_format_raised() {
+            let mut is_misread = false;
+            // Applying the proposal reports any damage.
+            let _ = decoded.for_each(|record| {
+                let _ = record.for_each(|op| is_misread |= is_misread_by_0_1(op.keyspace));
+                Ok(())
+            });
+            if is_misread {
+                self.db.root.raise_format()?;
+            }
+        }
         if !planted(Canary::ForgetReserved) {
             self.db.root.record_reserved(reserved)?;
         }

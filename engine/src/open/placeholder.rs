@@ -25,6 +25,7 @@ pub fn closed_client(host: &Arc<dyn Host>, clock: Arc<dyn Clock>) -> ClientShare
         clock,
         durability: options.durability,
         read_only: true,
+        skips_damage: false,
         sessions: Arc::default(),
         transactions: Arc::new(Transactions::new(host.clock(), Default::default())),
         hub: Arc::new(WatchHub::new(Arc::default(), 0)),

@@ -34,7 +34,7 @@ use crate::root::Root;
 use crate::shard::journal::SharedJournal;
 use crate::shard::proposals::Proposer;
 use crate::shard::service::{ServeParams, SpawnTask};
-use crate::shard::{LockRequest, Request, ShardHandle};
+use crate::shard::{LockRequest, Request, ShardHandle, ShardView};
 use crate::watch::hub::WatchHub;
 
 /// The inputs of a new epoch.
@@ -148,7 +148,7 @@ pub async fn serve(
         entries.attach(&shards, &timestamps, root.clock());
     }
     let running = RunningShards { ended, threads, root: Arc::clone(&root), timestamps, _lock: lock };
-    if let Some(error) = failure {
+    if let Some(error) = failure.or_else(|| raise_format_for(&root, &shards).err()) {
         shards.iter().for_each(|handle| handle.close.set());
         let _ = running.wait_for_shutdown(false).await;
         return Err(error);
@@ -164,6 +164,7 @@ pub async fn serve(
         clock: root.clock(),
         durability: options.durability,
         read_only: options.read_only,
+        skips_damage: options.skip_damaged_blocks,
         root: Arc::clone(&root),
         sessions,
         transactions: Arc::new(Transactions::new(host.clock(), report.decided)),
@@ -251,4 +252,11 @@ impl RunningShards {
         }
         first_result
     }
+}
+
+/// Raises the format for the range deletes and prepared transactions that a database has at its open.
+/// They come from a snapshot transfer, or from a build that did not raise it.
+pub(super) fn raise_format_for(root: &Root, shards: &[Arc<ShardHandle>]) -> Result<()> {
+    let is_misread = |view: &ShardView| !view.latest().0.range_tombstones.is_empty() || view.intents.any();
+    if shards.iter().any(|shard| is_misread(&shard.view)) { root.raise_format() } else { Ok(()) }
 }

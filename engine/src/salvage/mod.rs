@@ -306,6 +306,7 @@ fn audit_target(
     let options = Options {
         durability: Durability::None,
         create_if_missing: false,
+        skip_damaged_blocks: true,
         encryption_key: key.cloned(),
         ..Options::default()
     };

@@ -105,6 +105,7 @@ impl Namespace {
     /// Not generic in the closure, so that it is compiled once and not for each call of a service.
     fn edit<H: Header>(&self, tx: &mut Tx<'_>, f: &mut StoreEdit<'_, H>) -> Result<()> {
         tx.check_writable(Keyspace::DEFAULT)?;
+        tx.raise_format_for(SERVICE_DATA)?;
         tx.edit_and_write(SERVICE_DATA, &self.index_key, TREES, |index, tx, writes| {
             let mut store = Store::open(self, tx, index, writes)?;
             Ok((f(&mut store, tx)?, store.into_writes()))

@@ -104,7 +104,9 @@ impl OfflineShard {
             ephemerals: Default::default(),
             snapshots,
             dropped_keyspaces: Arc::default(),
+            root: None,
             read_only: true,
+            skips_damage: env.options.skip_damaged_blocks,
             keeps_history: false,
         });
         (core.follower, core.read_ts) = (Some(requests), CommitTs::ZERO);

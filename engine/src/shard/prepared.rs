@@ -269,6 +269,7 @@ impl Tx<'_> {
     }
 
     fn write_unchecked(&mut self, keyspace: Keyspace, key: &[u8], change: Op<'_>) -> Result<()> {
+        self.raise_format_for(keyspace)?;
         let at = self.shard_index(routing_key(keyspace, key))?;
         self.write_to(at, OpRef { keyspace, key, change }, Destination::LogAndMemory);
         Ok(())

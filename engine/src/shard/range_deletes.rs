@@ -77,6 +77,7 @@ impl Tx<'_> {
             return Err(Error::invalid("a range delete needs an operation on all shards"));
         }
         self.check_delete_intents(tombstone)?;
+        self.raise_format_for(RANGE_TOMBSTONES)?;
         let (key, value) = (self.context.timestamps.allocate_number().to_be_bytes(), tombstone.encode());
         self.check_capacity([(RANGE_TOMBSTONES, &key[..], value.len() * self.shards.len())])?;
         self.close_collection();

@@ -153,7 +153,7 @@ impl OfflineShard {
         let service_names = self.service_names(&ring)?;
         let ephemerals = self.ephemerals(&ring)?;
         ephemerals.sessions().for_each(|session| locks.clean_up_if_ended(session));
-        let reservation = TimestampReservation { root, timestamps: Arc::clone(&timestamps) };
+        let reservation = TimestampReservation { root: Arc::clone(&root), timestamps: Arc::clone(&timestamps) };
         let region = if journal.is_replicated() {
             // The next open must not find this data, because Raft may not have committed it.
             SharedRegion::in_memory(buffer_bytes(env.options.segment_bytes))
@@ -201,7 +201,9 @@ impl OfflineShard {
             ephemerals,
             snapshots,
             dropped_keyspaces,
+            root: Some(root),
             read_only: env.options.read_only,
+            skips_damage: env.options.skip_damaged_blocks,
             keeps_history: env.options.history_bytes > 0,
         });
         let handle = Arc::new(ShardHandle::new(view, core, env.options.inbox_len, journal));

@@ -18,6 +18,7 @@ use corering_format::page::{Generation, PAGES};
 use corering_format::placement::is_in_group;
 use corering_format::placement::routing_key;
 use corering_format::record::OpRef;
+use corering_format::superblock::is_misread_by_0_1;
 use corering_lsm::collection::recent::{CollectionCache, OpenCollection};
 use corering_lsm::merge::Direction;
 use corering_lsm::merged_scan::{MergedScan, OwnershipFilter, ScanPart};
@@ -39,6 +40,7 @@ use super::service_state::ServiceState;
 use super::write_set::WriteSet;
 use crate::prepared::{IntentSet, Intents};
 use crate::receipts::Receipt;
+use crate::root::Root;
 use crate::write_batch::{Destination, WriteBatch};
 
 /// The context in which a program reads and writes atomically.
@@ -107,7 +109,10 @@ pub struct TxContext<'a> {
     pub clock: &'a dyn Clock,
     pub sessions: &'a Sessions,
     pub timestamps: &'a Timestamps,
+    /// `None` at a follower, which writes nothing.
+    pub root: Option<&'a Root>,
     pub read_only: bool,
+    pub skips_damage: bool,
     /// Watches catch up from the log, which must therefore contain full values.
     pub keeps_history: bool,
     /// Large collections get a stub, after which their changes are logged as edits. In a Raft group
@@ -288,7 +293,7 @@ impl<'a> Tx<'a> {
             Direction::Forward => a <= b,
             Direction::Reverse => a >= b,
         };
-        let mut stored = MergedScan::new(parts.collect(), range, *self.now())?;
+        let mut stored = MergedScan::new(parts.collect(), range, *self.now())?.skipping_gaps(self.context.skips_damage);
         while let Some((key, value)) = stored.next()? {
             let mut replaced = false;
             while let Some((own_key, own_value)) = own.next_if(|(own_key, _)| comes_first(own_key, key)) {
@@ -495,7 +500,15 @@ impl<'a> Tx<'a> {
 
     /// Checks that keys of this keyspace may be changed.
     pub(crate) fn check_writable(&self, keyspace: Keyspace) -> Result<()> {
-        if self.context.read_only && keyspace < Keyspace::FIRST_INTERNAL { Err(Error::read_only()) } else { Ok(()) }
+        if keyspace >= Keyspace::FIRST_INTERNAL {
+            return self.raise_format_for(keyspace);
+        }
+        if self.context.read_only { Err(Error::read_only()) } else { Ok(()) }
+    }
+
+    /// Must precede a write to an internal keyspace.
+    pub(crate) fn raise_format_for(&self, keyspace: Keyspace) -> Result<()> {
+        self.context.root.filter(|_| is_misread_by_0_1(keyspace)).map_or(Ok(()), Root::raise_format)
     }
 
     /// Whether the operation can write `bytes` more bytes, even if they overwrite nothing.

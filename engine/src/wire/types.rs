@@ -37,6 +37,18 @@ wire_as!(slots::SlotRange as (u16, u16), |slots| (slots.start(), slots.end()), |
     ends.0, ends.1
 ));
 
+/// One byte of flags. With only the first, it is the `bool` that earlier releases expect.
+impl Wire<'_> for BackupOptions {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.push(u8::from(self.replace_other) | u8::from(self.skip_damaged_blocks) << 1);
+    }
+
+    fn decode(input: &mut &[u8]) -> Option<BackupOptions> {
+        let flags = input.split_off_first().filter(|flags| **flags < 4)?;
+        Some(BackupOptions { replace_other: flags & 1 != 0, skip_damaged_blocks: flags & 2 != 0 })
+    }
+}
+
 wire_structs! {
     runtime::peers::NodeId { 0 } raft::ReplicaId { 0 } raft::Term { 0 }
     CommitTs { 0 } Expiry { 0 } FencingToken { 0 } Keyspace { 0 } LockCursor { 0 } Savepoint { 0 }
@@ -96,7 +108,6 @@ wire_structs! {
     CacheLimit { bytes, policy }
     CacheStats { limit, is_shared, used_bytes, keys, evicted_keys, evicted_bytes, refused_writes, is_measuring }
 
-    BackupOptions { replace_other }
     Backup { report, lost }
     BackupReport { at, wall_ms, tables, bytes, bytes_there, bytes_shared, bytes_copied, lost_ranges }
     LostRange { first, last }

@@ -154,6 +154,7 @@ proptest! {
             latest_ms: reserved,
             set_backs: SetBacks::from_iter([SetBack { up_to: CommitTs(history), latest_ms: sessions }]),
             has_segment_markers: true,
+            needs_0_2: false,
             is_replica: false,
             slots: None,
         };

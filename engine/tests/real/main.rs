@@ -21,6 +21,7 @@ mod encryption;
 mod ephemeral;
 mod estimates;
 mod forked;
+mod format_version;
 mod formats;
 mod hermitage;
 mod history;

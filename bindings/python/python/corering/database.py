@@ -823,6 +823,7 @@ def open_database(
     keep_log: Optional[Union[str, os.PathLike[str]]] = None,
     compression: str = "lz4",
     encryption_key: Optional[bytes] = None,
+    skip_damaged_blocks: bool = False,
 ) -> Database:
     """Opens the database in a directory, creating it if it does not exist. Close it, or use `with`.
 
@@ -854,6 +855,8 @@ def open_database(
     - `compression`: for new tables: `"lz4"`, `"zstd"` (smaller, slower) or `"none"`.
     - `encryption_key`: 32 random bytes, or 64 hexadecimal digits as bytes. A database that is created
       with a key is encrypted at rest, and raises `WrongKeyError` unless it is opened with that key.
+    - `skip_damaged_blocks`: scans, counts and backups omit the keys of a damaged block, instead of
+      raising `CorruptError`.
 
     The engine chooses defaults for omitted options.
     """
@@ -871,6 +874,7 @@ def open_database(
         | (lib.CORERING_OPEN_PIN_THREADS if pin_threads else 0)
         | (lib.CORERING_OPEN_READ_ONLY if read_only else 0)
         | (lib.CORERING_OPEN_SHARED if shared else 0)
+        | (lib.CORERING_OPEN_SKIP_DAMAGED_BLOCKS if skip_damaged_blocks else 0)
         | codecs[compression]
     )
     given = {

@@ -104,6 +104,7 @@ pub struct Settings {
     /// Bytes of log retained per shard for watches, beyond what recovery needs.
     pub history_bytes: u64,
     pub compression: Compression,
+    pub skip_damaged_blocks: bool,
     pub encryption_key_file: Option<PathBuf>,
     /// Set by [`Settings::load_encryption_key`].
     pub encryption_key: Option<EncryptionKey>,
@@ -218,6 +219,7 @@ impl Default for Settings {
             segment_bytes: engine.segment_bytes,
             history_bytes: engine.history_bytes,
             compression: engine.compression,
+            skip_damaged_blocks: engine.skip_damaged_blocks,
             encryption_key_file: None,
             encryption_key: None,
             keep_log: None,
@@ -288,6 +290,7 @@ impl Settings {
             segment_bytes: self.segment_bytes,
             history_bytes: self.history_bytes,
             compression: self.compression,
+            skip_damaged_blocks: self.skip_damaged_blocks,
             encryption_key: self.encryption_key.clone(),
             keep_log: self.keep_log.clone(),
             inbox_len: self.inbox_len,

@@ -128,6 +128,8 @@ pub static SETTINGS: &[Setting] = &[
         |s, v| { s.segment_bytes = values::bytes(v, 64 << 10, 4 << 30)?; Ok(()) }, |s| s.segment_bytes.to_string()),
     row("compression", "CODEC", "Compression of new SSTables: lz4, zstd (smaller, slower) or none [default: lz4]", AtStart,
         |s, v| { s.compression = values::compression(v)?; Ok(()) }, |s| s.compression.to_string()),
+    row("skip-damaged-blocks", "YES|NO", "Let scans, counts, exports and backups omit the keys of a damaged block, instead of failing [default: no]", AtStart,
+        |s, v| { s.skip_damaged_blocks = values::yes_no(v)?; Ok(()) }, |s| values::print_yes_no(s.skip_damaged_blocks)),
     row("encryption-key-file", "FILE", "File with the key for encryption at rest; without it, the systemd credential `corering.encryption-key` is used if there is one [default: none]", AtStart,
         |s, v| { s.encryption_key_file = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.encryption_key_file)),
     row("history-bytes", "BYTES", "Log retained per shard for KEY.WATCH ... FROM, beyond what recovery needs [default: 0]", AtStart,

@@ -68,13 +68,17 @@ fn section(shared: &Shared, name: &str) -> Result<String, Error> {
 
 /// Like [`info::key_counts`], but blocks.
 fn key_counts(shared: &Shared) -> Result<Arc<Vec<KeyCount>>, Error> {
-    let (client, cache, started) =
-        (shared.engine.client().ignoring_intents(), &shared.services.key_counts, Instant::now());
+    let (client, cache, started) = (
+        shared.engine.client().ignoring_intents().skipping_damaged_blocks(),
+        &shared.services.key_counts,
+        Instant::now(),
+    );
     if let Some(counts) = block_on(client.key_counts())?.map(Arc::new).or_else(|| cache.recent()) {
         return Ok(counts);
     }
     if let Some(mut counting) = client.count_keys(DATABASES)? {
-        while counting.pass(ENTRIES_PER_YIELD)? {}
+        // After an error the counts stay unknown, and the scans below take over.
+        while counting.pass(ENTRIES_PER_YIELD).unwrap_or(false) {}
     }
     let by_scan = |database| {
         let (mut counting, view) = (CountScan::new(Keyspace(database), client.clock().wall_ms()), client.view()?);

@@ -483,7 +483,7 @@ fn errorstats(session: &Session) -> String {
 }
 
 /// Returns the key counts of each database. If exact counts are not available, a recently cached
-/// result may be returned.
+/// result may be returned. Damage does not fail the statistics; lost keys are not counted.
 pub async fn key_counts(session: &Session) -> Result<Arc<Vec<KeyCount>>, CommandError> {
     if let Some(counts) = session.exact_key_counts().await? {
         return Ok(Arc::new(counts));
@@ -498,7 +498,7 @@ pub async fn key_counts(session: &Session) -> Result<Arc<Vec<KeyCount>>, Command
             let mut counts = Vec::new();
             for database in 0..DATABASES {
                 let mut counting = CountScan::new(Keyspace(database), session.wall_ms());
-                session.scan_keys(&mut counting).await?;
+                session.scan_keys_with(&session.client().skipping_damaged_blocks(), &mut counting).await?;
                 counts.push(counting.count);
             }
             counts

@@ -106,6 +106,8 @@ impl Loader {
             return Ok(());
         }
         refuse_prepared(&self.client).map_err(LoadError::Failed)?;
+        // Release 0.1.0 would ignore the marker, and serve a part of the keys.
+        self.client.raise_format()?;
         self.client.put(METADATA, INCOMPLETE_KEY, b"", SYNCED).wait()?;
         self.shared.replica.is_incomplete.store(true, Ordering::Release);
         (self.has_begun, self.keys, self.libraries, self.unsupported) = (true, 0, 0, BTreeMap::new());

@@ -30,7 +30,7 @@ fn make_damaged_database(home: &TestDir) {
 }
 
 #[test]
-fn a_backup_continues_past_a_damaged_block_and_names_the_lost_keys() {
+fn a_backup_passes_a_damaged_block_only_on_request_and_names_the_lost_keys() {
     let home = TestDir::new();
     make_damaged_database(&home);
     let server = home.serve("data", &["--metrics", "127.0.0.1:0"]);
@@ -38,7 +38,11 @@ fn a_backup_continues_past_a_damaged_block_and_names_the_lost_keys() {
     let lost = failing_keys(&mut client);
     assert!((1..50).contains(&lost.len()), "{lost:?}");
     for name in ["before-compaction", "after-compaction"] {
-        let output = home.run("backup", &["data", "image"], &["--json"]);
+        let earlier = std::fs::read(home.path("image/image")).ok();
+        let (status, message) = expect_failure(&home.run("backup", &["data", "image"], &[]));
+        assert!(status == 2 && message.contains("were lost with a damaged block"), "{status}: {message}");
+        assert_eq!(std::fs::read(home.path("image/image")).ok(), earlier);
+        let output = home.run("backup", &["data", "image"], &["--json", "--skip-damaged-blocks"]);
         let report: serde_json::Value = serde_json::from_str(&expect_success(&output)).unwrap();
         let [first, last] = ["first", "last"].map(|end| report["lost_keys"][0][end].as_str().unwrap());
         assert!(lost.iter().all(|key| (first..=last).contains(&format!("k{key}").as_str())), "{report}");
@@ -49,6 +53,56 @@ fn a_backup_continues_past_a_damaged_block_and_names_the_lost_keys() {
         assert!(String::from_utf8_lossy(&restored.stderr).contains("were lost"));
         assert_eq!(failing_keys(&mut home.serve(name, &[]).client()), lost, "{name}");
         compact(&mut client);
+    }
+}
+
+#[test]
+fn whatever_reads_all_keys_fails_at_a_damaged_block_unless_told_to_skip_it() {
+    let home = TestDir::new();
+    make_damaged_database(&home);
+    let export = |file: &str, flags: &[&str]| {
+        home.run("export", &[file], &[&["--dir", text(&home.path("data"))], flags].concat())
+    };
+    assert_eq!(expect_failure(&export("all.rdb", &[])).0, 2);
+    assert!(!home.path("all.rdb").exists());
+    expect_success(&export("rest.rdb", &["--skip-damaged-blocks", "yes"]));
+    let script = "return#redis.call('keys','*')";
+    for skips in ["no", "yes"] {
+        let mut server = home.serve("data", &["--skip-damaged-blocks", skips]);
+        let mut client = server.client();
+        for is_compacted in [false, true] {
+            for command in ["DBSIZE", "KEYS *", "SCAN 0 COUNT 100000", &format!("EVAL {script} 0")] {
+                let reply = client.cmd(command);
+                let names_the_loss =
+                    matches!(&reply, Value::Error(text) if String::from_utf8_lossy(text).contains("were lost"));
+                assert_eq!(
+                    (reply.is_error(), names_the_loss),
+                    (skips == "no", skips == "no"),
+                    "{command} {is_compacted}"
+                );
+            }
+            assert!(client.text("INFO keyspace").contains("db0:keys=29"));
+            compact(&mut client);
+        }
+        client.ok("SELECT 1");
+        assert_eq!(client.cmd("DBSIZE"), Value::Integer(0));
+        assert!(server.stop().success());
+    }
+}
+
+#[test]
+fn a_flush_deletes_the_keys_of_a_damaged_block_too() {
+    for commands in [&["FLUSHALL"][..], &["MULTI", "FLUSHDB", "EXEC"]] {
+        let home = TestDir::new();
+        make_damaged_database(&home);
+        let server = home.serve("data", &[]);
+        let mut client = server.client();
+        let lost = failing_keys(&mut client).pop_first().unwrap();
+        commands.iter().for_each(|command| assert!(!client.cmd(command).is_error(), "{command}"));
+        assert_eq!(client.cmd(&format!("GET k{lost}")), Value::Null);
+        assert_eq!(client.cmd("DBSIZE"), Value::Integer(0));
+        compact(&mut client);
+        expect_success(&home.run("backup", &["data", "image"], &[]));
     }
 }
 

@@ -36,6 +36,7 @@ impl FollowerDb {
             clock: Arc::clone(&self.readers.clock),
             durability: home.options.durability,
             read_only: true,
+            skips_damage: home.options.skip_damaged_blocks,
             root: Arc::clone(&self.db.root),
             sessions: Arc::default(),
             transactions: Arc::new(Transactions::new(host.clock(), report.decided)),

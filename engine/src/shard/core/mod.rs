@@ -56,6 +56,7 @@ use super::write_set::WriteSet;
 use crate::eviction::meter::Meter;
 use crate::prepared::record::PREPARED_OUTCOMES;
 use crate::receipts::RECEIPTS;
+use crate::root::Root;
 use crate::watch::feed::Feed;
 use crate::watch::hub::WatchHub;
 use crate::watch::listener::{Follower, ListenerNotification};
@@ -188,7 +189,9 @@ pub struct ShardCore {
     closing: bool,
     /// A caller's thread may be the one that stops the shard.
     log_scope: corering_runtime::LogScope,
+    root: Option<Arc<Root>>,
     read_only: bool,
+    skips_damage: bool,
     keeps_history: bool,
     pub(super) logs_edits: bool,
     pub(super) memtable_bytes: u64,
@@ -226,14 +229,18 @@ pub struct CoreParts {
     pub ephemerals: Ephemerals,
     pub snapshots: Arc<Snapshots>,
     pub(crate) dropped_keyspaces: Arc<DroppedKeyspaces>,
+    pub root: Option<Arc<Root>>,
     pub read_only: bool,
+    pub skips_damage: bool,
     pub keeps_history: bool,
 }
 
 impl ShardCore {
     pub fn new(parts: CoreParts) -> ShardCore {
         let CoreParts { view, log, memory, sealed, tables, memtable_bytes, snapshots, dropped_keyspaces, .. } = parts;
-        let CoreParts { timestamps, ring, clock, locks, ephemerals, read_only, keeps_history, .. } = parts;
+        let CoreParts {
+            timestamps, ring, clock, locks, ephemerals, root, read_only, skips_damage, keeps_history, ..
+        } = parts;
         let logs_edits = !log.is_replicated();
         let memory_from = sealed.back().map_or(log.marks().applied(), |last| last.end);
         let range_tombstones = view.latest().0.range_tombstones.clone();
@@ -276,6 +283,8 @@ impl ShardCore {
             closing: false,
             log_scope: corering_runtime::LogScope::current(),
             read_only,
+            root,
+            skips_damage,
             keeps_history,
             logs_edits,
             memtable_bytes,
@@ -319,6 +328,8 @@ impl ShardCore {
             sessions: self.locks.sessions(),
             timestamps: &self.timestamps,
             read_only: self.read_only,
+            root: self.root.as_deref(),
+            skips_damage: self.skips_damage,
             keeps_history: self.keeps_history,
             logs_edits: self.logs_edits,
             is_replicated: self.log.is_replicated(),

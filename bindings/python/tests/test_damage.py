@@ -1,0 +1,51 @@
+"""A damaged block fails whatever would otherwise omit its keys."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+from typing import Any, Callable
+
+import corering
+import pytest
+
+KEYS = 2000
+CALLS: dict[str, Callable[[corering.Database, Path], Any]] = {
+    "len": lambda db, _: len(db),
+    "count": lambda db, _: db.count(b"0"),
+    "scan": lambda db, _: len(list(db.scan())),
+    "reverse": lambda db, _: len(list(db.scan(reverse=True))),
+    "snapshot": lambda db, _: len(list(db.snapshot().scan())),
+    "transaction": lambda db, _: db.transact(lambda tx: len(list(tx.scan()))),
+    "backup": lambda db, home: db.backup(home / "image"),
+}
+
+
+@pytest.fixture
+def damaged(tmp_path: Path) -> Path:
+    with corering.open(tmp_path / "db", shards=1) as db:
+        db.update({b"%05d" % n: random.Random(n).randbytes(100) for n in range(KEYS)})
+        db.compact()
+    with max(tmp_path.glob("db/**/*.table"), key=lambda table: table.stat().st_size).open("r+b") as file:
+        file.seek(100_000)
+        file.write(b"XXXX")
+    return tmp_path / "db"
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_calls_on_all_keys_fail_unless_told_to_skip_the_block(damaged: Path, shared: bool) -> None:
+    with corering.open(damaged, shared=shared) as db:
+        for call in CALLS.values():
+            with pytest.raises(corering.CorruptError, match="were lost with a damaged block"):
+                call(db, damaged.parent)
+        assert len(list(db.scan(b"000"))) == len(list(db.scan(b"019"))) == 100
+    with corering.open(damaged, shared=shared, skip_damaged_blocks=True) as db:
+        counts = {name: call(db, damaged.parent) for name, call in CALLS.items()}
+        del counts["backup"]
+        assert len(set(counts.values())) == 1 and KEYS - 100 < counts["len"] < KEYS
+
+
+def test_a_range_delete_covers_the_lost_keys(damaged: Path) -> None:
+    with corering.open(damaged) as db:
+        db.delete_range(b"00")
+        assert len(list(db.scan())) == KEYS - 1000
