@@ -84,6 +84,11 @@ impl WallClock {
         self.ceiling_ms.store(unix_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
+    /// The time without the ceiling, for recording when something happened.
+    pub fn real_ms(&self) -> u64 {
+        self.clock.wall_ms()
+    }
+
     fn record_set_back(&self) -> Now {
         let mut set_backs = self.set_backs.lock();
         let latest_ms = self.latest_ms.load(Ordering::Acquire);

@@ -85,7 +85,7 @@ pub(super) async fn run_archiver(
         }
         archiver.recorder.archive_attempt_ended(began_ms, &sealed);
         requests.into_iter().for_each(|done| done.complete(sealed.clone()));
-        let now_ms = archiver.client.clock().wall_ms() + SEAL_LEAD_MS;
+        let now_ms = archiver.client.root().clock().real_ms() + SEAL_LEAD_MS;
         let delay = Duration::from_millis(1000 - now_ms % 1000);
         or(handle.wake.wait(), archiver.executor.sleep(delay)).await;
     }
@@ -138,7 +138,7 @@ impl Archiver {
 
     async fn seal(&mut self) -> Result<()> {
         let upto = self.client.last_commit();
-        let wall_ms = self.client.clock().wall_ms();
+        let wall_ms = self.client.root().clock().real_ms();
         let is_first = self.progress.is_none();
         let progress = match self.progress.clone() {
             Some(progress) if progress.upto == upto && self.dir.has_open_file() => {
@@ -184,7 +184,7 @@ impl Archiver {
 
     /// Seals the same commits again, durably, unless newer ones exist.
     fn repeat_seal(&mut self) -> Result<()> {
-        let (wall_ms, last) = (self.client.clock().wall_ms(), self.client.last_commit());
+        let (wall_ms, last) = (self.client.root().clock().real_ms(), self.client.last_commit());
         match self.progress.clone() {
             Some(progress) if progress.upto == last => self.write_seal(progress.upto, progress, wall_ms),
             Some(_) | None => Ok(()),

@@ -89,7 +89,7 @@ impl Capture {
             if let Some((first, _)) = early.pop() {
                 shards[0] = first;
             }
-            let (at, wall_ms) = (client.last_commit(), client.clock().wall_ms());
+            let (at, wall_ms) = (client.last_commit(), client.root().clock().real_ms());
             Some((Capture { at, wall_ms, superblock: client.root().record(), shards }, ends))
         };
         let (capture, ends) = loop {
