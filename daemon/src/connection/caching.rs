@@ -112,6 +112,15 @@ impl Session {
         }
     }
 
+    /// Like [`Session::invalidate_again`], but only if the key was invalidated during the read.
+    pub fn invalidate_if_untracked(&self, key: &[u8]) {
+        if self.caching.as_ref().is_some_and(Caching::tracks_reads)
+            && !self.shared().tracking.is_tracked(self.info().id, key)
+        {
+            self.invalidate_again(&[key]);
+        }
+    }
+
     pub fn stop_tracking(&mut self) {
         if self.caching.take().is_some() {
             self.server.shared.tracking.disable(&self.connection.info);

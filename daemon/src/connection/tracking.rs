@@ -104,6 +104,9 @@ pub struct Tracking {
     hasher: DefaultHashBuilder,
     keys: AtomicUsize,
     items: AtomicUsize,
+    /// The number of stripes that may still hold the ids of clients that have stopped tracking.
+    stripes_to_sweep: AtomicUsize,
+    next_to_sweep: AtomicUsize,
     /// The expiry times of tracked keys.
     expiries: Arc<ExpiryTracker>,
     /// The engine is reporting changes.
@@ -121,6 +124,8 @@ impl Tracking {
             hasher: DefaultHashBuilder::default(),
             keys: AtomicUsize::new(0),
             items: AtomicUsize::new(0),
+            stripes_to_sweep: AtomicUsize::new(0),
+            next_to_sweep: AtomicUsize::new(0),
             expiries: Arc::default(),
             is_following: Mutex::new(false),
         }
@@ -153,6 +158,7 @@ impl Tracking {
     pub fn disable(&self, info: &ClientInfo) {
         let _order = self.is_following.lock();
         self.remove(info.id);
+        self.stripes_to_sweep.store(STRIPES, Ordering::Relaxed);
         self.update_client_info(info, None);
     }
 
@@ -213,6 +219,28 @@ impl Tracking {
             self.expiries.set(keyspace, key, expiry);
         }
         self.evict_excess();
+    }
+
+    /// Whether the client gets an invalidation when the key next changes.
+    pub fn is_tracked(&self, id: u64, key: &[u8]) -> bool {
+        self.stripe(key).lock().readers.get(key).is_some_and(|readers| readers.contains(&id))
+    }
+
+    /// Removes the ids of former clients from one stripe, so that a call stays short.
+    fn sweep(&self) {
+        let take_one = |count: usize| count.checked_sub(1);
+        if self.stripes_to_sweep.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take_one).is_err() {
+            return;
+        }
+        let trackers = self.trackers.read();
+        let mut stripe = self.stripes[self.next_to_sweep.fetch_add(1, Ordering::Relaxed) % STRIPES].lock();
+        let (keys, mut removed) = (stripe.readers.len(), 0);
+        stripe.readers.retain(|_, readers| {
+            removed += readers.extract_if(.., |id| !trackers.contains_key(id)).count();
+            !readers.is_empty()
+        });
+        self.keys.fetch_sub(keys - stripe.readers.len(), Ordering::Relaxed);
+        self.items.fetch_sub(removed, Ordering::Relaxed);
     }
 
     /// Evicts keys above the table's limit. Their readers get invalidations, as if the keys had
@@ -325,7 +353,7 @@ impl Tracking {
         }
     }
 
-    /// Called after FLUSHDB or FLUSHALL. Invalidates all keys for all tracking clients.
+    /// Invalidates all keys for all tracking clients.
     pub fn invalidate_all(&self) {
         if !self.is_active() {
             return;
@@ -359,6 +387,7 @@ impl Tracking {
             let scan = scan_expiring_keys(client.clone(), Rc::clone(executor), services, Arc::clone(&self.expiries));
             executor.spawn(TaskClass::Background, Box::pin(scan));
         }
+        self.sweep();
         self.evict_excess();
         while let Some((keyspace, key)) = self.expiries.take_due(client.clock().wall_ms()) {
             match client.expiry_of(keyspace, &key) {
@@ -380,6 +409,12 @@ impl Follower for Tracking {
             self.broadcast(touched.iter().filter(is_client_write));
         }
         touched.iter().filter(is_client_write).for_each(|change| self.invalidate_readers(&change.key, change.mark));
+    }
+
+    fn touched_keyspace(&self, keyspace: Keyspace, mark: u64) {
+        if keyspace.0 < DATABASES && mark != FLUSH_MARK {
+            self.invalidate_all();
+        }
     }
 }
 

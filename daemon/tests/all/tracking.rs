@@ -5,6 +5,8 @@ use std::collections::HashMap;
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use corering_connect::{ConnectOptions, Connection};
+use corering_engine::{Expiry, Keyspace, LoadOrder, ScanRange, WriteOptions};
 use corering_resp::Value;
 
 use crate::common::client::encode;
@@ -359,4 +361,87 @@ fn client_caching_inside_a_transaction_applies_to_the_rest_of_it() {
 fn a_script_tracks_only_what_it_reads() {
     let server = Server::start(&["--shards", "2", "--durability", "none"]);
     assert_eq!(invalidated(&server, &["CLIENT TRACKING ON", "EVAL_RO return(redis.call('get','b')) 1 a"]), ["b"]);
+}
+
+/// Returns a client that has read `k` with this command.
+fn reader_of_k(server: &Server, read: &str) -> Client {
+    server.client().ok("SET k old");
+    let mut reader = server.client();
+    reader.cmd("HELLO 3");
+    reader.ok("CLIENT TRACKING on");
+    assert!(format!("{:?}", reader.cmd(read)).contains(&format!("{:?}", Value::Bulk(b"old".to_vec()))));
+    reader
+}
+
+#[track_caller]
+fn await_invalidation(reader: &mut Client) {
+    let pushed = reader.raw_reply().unwrap();
+    assert!(pushed.starts_with(b">2\r\n$10\r\ninvalidate"), "{}", pushed.escape_ascii());
+}
+
+#[test]
+fn every_write_of_the_library_invalidates() {
+    const MAIN: Keyspace = Keyspace::DEFAULT;
+    fn load(db: &Connection, keyspace: Keyspace, count: u32) {
+        let mut load = db.load(LoadOrder::Unsorted).unwrap();
+        load.put(keyspace, b"k", b"new", Expiry::NEVER).unwrap();
+        (0..count)
+            .for_each(|at| load.put(keyspace, format!("{{k}}{at}").as_bytes(), &[7; 1000], Expiry::NEVER).unwrap());
+        load.commit().unwrap();
+    }
+    fn clear(db: &Connection, range: ScanRange) {
+        db.delete_range_guarded(range, Vec::new(), WriteOptions::default()).wait().unwrap();
+    }
+    let server = Server::start(&["--shards", "2"]);
+    let mut options = ConnectOptions::default();
+    options.timeout = std::time::Duration::from_secs(90);
+    let db = Connection::connect(&format!("corering://127.0.0.1:{}", server.port), options).unwrap();
+    let writes: [fn(&Connection); 7] = [
+        |db| _ = db.put(MAIN, b"k", b"new", WriteOptions::default()).wait().unwrap(),
+        |db| clear(db, ScanRange::all(MAIN)),
+        |db| clear(db, ScanRange::prefix(MAIN, b"k")),
+        |db| {
+            let tx = db.begin(Default::default()).unwrap();
+            tx.delete_range(ScanRange::all(MAIN)).unwrap();
+            tx.commit().wait().unwrap();
+        },
+        |db| {
+            let tx = db.begin(Default::default()).unwrap();
+            tx.delete_range(ScanRange::all(MAIN)).unwrap();
+            tx.prepare("name").wait().unwrap();
+            db.commit_prepared("name").wait().unwrap();
+        },
+        |db| load(db, MAIN, 1),
+        |db| load(db, MAIN, 4000),
+    ];
+    for write in writes {
+        let mut reader = reader_of_k(&server, "GET k");
+        write(&db);
+        await_invalidation(&mut reader);
+    }
+    let mut reader = reader_of_k(&server, "GET k");
+    load(&db, db.keyspace("other").wait().unwrap(), 4000);
+    assert_eq!(reader.call_raw(&["PING"]), b"+PONG\r\n");
+}
+
+#[test]
+fn a_hit_of_cache_get_is_tracked() {
+    let server = Server::start(&["--shards", "2"]);
+    let mut reader = reader_of_k(&server, "CACHE.GET k");
+    server.client().ok("SET k new");
+    await_invalidation(&mut reader);
+}
+
+#[test]
+fn the_keys_of_a_closed_connection_leave_the_tracking_table() {
+    let server = Server::standalone(&[]);
+    let (mut staying, mut leaving) = (reader_of_k(&server, "GET k"), server.client());
+    leaving.ok("CLIENT TRACKING on");
+    leaving.cmd("MGET k l m");
+    drop(leaving);
+    until("one entry is left", || {
+        server.client().text("INFO stats").contains("tracking_total_keys:1\r\ntracking_total_items:1\r")
+    });
+    server.client().ok("SET k new");
+    await_invalidation(&mut staying);
 }

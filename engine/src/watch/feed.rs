@@ -135,7 +135,11 @@ impl Feed {
     }
 
     pub fn set_listener(&mut self, listener: Option<Arc<dyn Follower>>) {
-        self.listener = listener.map(ListenerState::new);
+        match (&mut self.listener, listener) {
+            // The changes that are not visible yet must still be reported.
+            (Some(state), Some(listener)) => state.listener = listener,
+            (state, listener) => *state = listener.map(ListenerState::new),
+        }
     }
 
     pub fn is_idle(&self) -> bool {

@@ -21,7 +21,7 @@ pub fn track_reads(session: &Session, entry: &CommandEntry, request: Request<'_>
     }
     // Interactive transactions read a snapshot from another point in time. A script's reads are
     // tracked command by command. Queues and sagas are not keys of the database.
-    let reads = entry.command.flags.has(Flags::READONLY)
+    let reads = (entry.command.flags.has(Flags::READONLY) || entry.command.name == "cache.get")
         && !matches!(
             entry.command.group,
             CommandGroup::Transactions | CommandGroup::Scripting | CommandGroup::Queue | CommandGroup::Saga

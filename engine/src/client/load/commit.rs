@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use corering_base::error::{Error, Result};
+use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Lsn};
 use corering_format::staged_load::LoadId;
 use corering_lsm::table_set::Run;
@@ -56,10 +56,6 @@ impl TableLoad {
 
     /// Lists each shard's run as pending in its manifest, or none of them.
     async fn prepare(&self, runs: Vec<Run>, log_ends: Vec<Lsn>) -> Result<Vec<PreparedLoad>> {
-        if self.client.shards().iter().any(|shard| shard.view.has_listener.load(Ordering::Relaxed)) {
-            let what = "a large load cannot be reported to the database's change listener; nothing was loaded";
-            return Err(Error::Unsupported { what: what.to_owned() });
-        }
         // No keyspace is dropped while the shards are held.
         self.keyspaces.iter().try_for_each(|keyspace| self.client.check_keyspace(*keyspace))?;
         let intents = self.client.shards()[0].view.intents.current();
@@ -158,8 +154,12 @@ impl TableLoad {
         join_all(prepared.into_iter().enumerate().map(install)).await.map(drop)
     }
 
-    /// Delivers the published load to watches, and saves the manifests.
+    /// Delivers the published load to watches and the change listener, and saves the manifests.
     async fn settle(&self) {
+        let mut followed = self.client.shards().iter().filter(|shard| shard.view.has_listener.load(Ordering::Relaxed));
+        if let Some(listener) = followed.find_map(|shard| shard.with_core(|core| core.listener())) {
+            self.keyspaces.iter().for_each(|keyspace| listener.touched_keyspace(*keyspace, 0));
+        }
         self.client.shared.hub.wake.set();
         let settle = self.on_all(async |tasks, _| {
             tasks.save_load_outcome().await;

@@ -583,6 +583,10 @@ impl ShardCore {
         }
     }
 
+    pub(crate) fn listener(&self) -> Option<Arc<dyn Follower>> {
+        Some(Arc::clone(&self.feed.as_ref()?.listener.as_ref()?.listener))
+    }
+
     /// Sets the client mark of the next write, for the change listener.
     pub(super) fn tag(&mut self, tag: u64) {
         if let Some(listener_state) = self.feed.as_mut().and_then(|feed| feed.listener.as_mut()) {
