@@ -9,8 +9,8 @@ use crate::engine::{Entry, Kind, ScanRange};
 use crate::protocol::{CursorOptions, PAGE_BYTES, PageRequest, Position};
 use crate::routing::slot_of_range;
 
-pub fn is_string(entry: &Entry) -> bool {
-    entry.value.kind.0 < Kind::FIRST_COLLECTION.0 || entry.value.kind == Kind::PIECES
+pub fn is_string(kind: Kind) -> bool {
+    kind.0 < Kind::FIRST_COLLECTION.0 || kind == Kind::PIECES
 }
 
 #[derive(Clone)]
@@ -70,7 +70,7 @@ impl MergedCursor {
             let rest = rest_of(range, from.clone(), range.reverse != is_backward);
             let (entries, is_last) = span.merge(rest, *keys_only, len - page.len()).await?;
             from = entries.last().map_or(from, |last| Excluded(last.key.clone()));
-            for entry in entries.into_iter().filter(|entry| !strings_only || is_string(entry)) {
+            for entry in entries.into_iter().filter(|entry| !strings_only || is_string(entry.value.kind)) {
                 bytes += entry.key.len() + entry.value.bytes.len();
                 let last = (page.len() + 1 == len || bytes >= PAGE_BYTES).then(|| entry.key.clone());
                 page.push(entry);

@@ -103,7 +103,7 @@ impl Part {
             Step::Scan { range, keys_only, len } => encoded(self.scan(range, keys_only, len)?),
             Step::Count { range, strings_only, limit } => {
                 let (mut entries, is_last) = self.scan(range, true, limit.try_into().unwrap_or(usize::MAX))?;
-                let count = entries.iter().filter(|entry| !strings_only || is_string(entry)).count();
+                let count = entries.iter().filter(|entry| !strings_only || is_string(entry.value.kind)).count();
                 encoded((count, entries.pop().filter(|_| !is_last).map(|last| last.key)))
             }
             Step::Estimate { range } => encoded(client.estimate_at(&tx.pin(None), range)?),

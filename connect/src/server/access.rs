@@ -2,11 +2,16 @@
 //! programs may use, and space in a cache.
 
 use std::collections::hash_map::Entry;
+use std::sync::Arc;
 
 use super::HostKind;
 use super::session::Session;
-use crate::engine::{Client, Condition, Guard, Keyspace, ScanRange, SessionKey, Update, WatchKeys};
-use crate::op::{Action, Op};
+use crate::engine::{
+    self, Client, Condition, Guard, Keyspace, Kind, Previous, ScanRange, SessionKey, Update, Value, WatchKeys,
+    WatchUpdate, What,
+};
+use crate::groups::is_string;
+use crate::op::{Action, Applied, Op};
 use crate::protocol::*;
 use crate::routing::common_prefix;
 use crate::service::{CacheOp, QueueOp, SagaOp, ServiceOp};
@@ -65,6 +70,55 @@ impl Session {
             self.confirm_keyspace(&self.client, keyspace)?;
         }
         self.may("select")
+    }
+
+    /// A collection is returned in its stored form, which only `DUMP` gives to a Redis client.
+    fn may_show(&self, key: &[u8], kind: Kind) -> Result<()> {
+        if is_string(kind) { Ok(()) } else { self.may_use("dump", Reads, key) }
+    }
+
+    /// Checks the result of a get.
+    pub fn admit_value(&self, key: &[u8], found: Option<Value>) -> Result<Option<Value>> {
+        found.as_ref().map_or(Ok(()), |value| self.may_show(key, value.kind)).map(|()| found)
+    }
+
+    pub fn admit_values(&self, keys: &[&[u8]], found: Vec<Option<Value>>) -> Result<Vec<Option<Value>>> {
+        keys.iter().zip(found).map(|(key, value)| self.admit_value(key, value)).collect()
+    }
+
+    /// `read` is the operation's key if it is a get.
+    pub fn admit_applied(&self, read: Option<Vec<u8>>, applied: Applied) -> Result<Applied> {
+        match (read, applied) {
+            (Some(key), Applied::Value(found)) => self.admit_value(&key, found).map(Applied::Value),
+            (_, applied) => Ok(applied),
+        }
+    }
+
+    /// Empties the values of a scan that the user may not read. Their keys are not secret.
+    pub fn redact_entries(&self, entries: &mut [engine::Entry]) {
+        let denied = entries
+            .iter_mut()
+            .filter(|it| !it.value.bytes.is_empty() && self.may_show(&it.key, it.value.kind).is_err());
+        denied.for_each(|entry| entry.value.bytes.clear());
+    }
+
+    /// Like [`Session::redact_entries`], for a watch.
+    pub fn redact_update(&self, update: &mut WatchUpdate) {
+        for (change, previous) in update.event.changes.iter().zip(&mut update.previous) {
+            if let Previous::Value(value) = previous
+                && self.may_show(&change.key, value.kind).is_err()
+            {
+                Arc::make_mut(value).bytes.clear();
+            }
+        }
+        for change in &mut update.event.changes {
+            if let What::Put { kind, .. } = change.what
+                && self.may_show(&change.key, kind).is_err()
+                && let What::Put { value, .. } = &mut Arc::make_mut(change).what
+            {
+                value.clear();
+            }
+        }
     }
 
     /// Fails if the number no longer has the name under which the client opened it.

@@ -24,8 +24,10 @@ impl Session {
     /// Runs an admitted call on this engine alone.
     pub async fn execute_here(&self, header: Header, request: Request<'_>) -> Encoded {
         match request {
-            Request::Get { source, keyspace, key } => encoded(self.view(source, keyspace).await?.get(keyspace, key)?),
-            Request::Op { op, guards, options } => encoded(self.run_op(header, op, guards, options).await?),
+            Request::Get { source, keyspace, key } => {
+                encoded(self.admit_value(key, self.view(source, keyspace).await?.get(keyspace, key)?)?)
+            }
+            Request::Op { op, guards, options } => self.apply_op(header, op, guards, options).await,
             // Boxed, so that the future of a get or put stays small.
             other => Box::pin(self.execute_other(header, other)).await,
         }
@@ -46,7 +48,7 @@ impl Session {
             }
 
             Request::MultiGet { source, keyspace, keys } => {
-                self.view(source, keyspace).await?.multi_get(keyspace, &keys)
+                self.view(source, keyspace).await?.multi_get(self, keyspace, &keys)
             }
             Request::KindOf { source, keyspace, key } => {
                 encoded(self.view(source, keyspace).await?.kind_of(keyspace, key)?)

@@ -139,7 +139,7 @@ impl Session {
         let is_guest = options.session.is_none_or(|session| self.client.session(session.id).is_some());
         let is_held = !op.is_read() && self.client.intents().blocks_write(op.keyspace, &op.key);
         if foreign.is_empty() && is_guest && !is_held && self.delayed.borrow().is_empty() {
-            return encoded(self.run_op(header, op, own, options).await?);
+            return self.apply_op(header, op, own, options).await;
         }
         let place = (op.key.clone(), header.id);
         self.await_turn(&place).await;
@@ -150,7 +150,7 @@ impl Session {
             return Err(crate::engine::prepared::INTENT_CONFLICT.into());
         }
         self.delayed.borrow_mut().remove(&place);
-        encoded(self.run_op(header, op, own, options).await?)
+        self.apply_op(header, op, own, options).await
     }
 
     /// Checks guards in other groups. Their locks are not granted anew until the result is dropped.
@@ -168,7 +168,8 @@ impl Session {
     async fn attempt_other(&self, group: &Group, header: Header, request: Request<'_>, retries: &Retries) -> Encoded {
         match request {
             Request::MultiGet { keyspace, keys, .. } if !keys.iter().all(|key| self.owns_key(key)) => {
-                encoded(self.own_span(group, retries.is_starving())?.multi_get(keyspace, &keys).await?)
+                let found = self.own_span(group, retries.is_starving())?.multi_get(keyspace, &keys).await?;
+                encoded(self.admit_values(&keys, found)?)
             }
             Request::Snapshot { .. } => self.snapshot_of_all(group, header).await,
             Request::Cursor { options, .. } if !self.owns_range(&options.range) => {

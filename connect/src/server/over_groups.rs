@@ -147,8 +147,9 @@ impl Session {
             (_, Request::Page { object, page }) => {
                 let Ok(open) = self.object::<SpanCursor>(object) else { return self.page(object, page).await };
                 let mut cursor = open.cursor.borrow().clone();
-                let page = open.span.with(async |span| cursor.page(span, page).await).await?;
+                let mut page = open.span.with(async |span| cursor.page(span, page).await).await?;
                 open.cursor.replace(cursor);
+                self.redact_entries(&mut page.0);
                 encoded(page)
             }
             (_, Request::Tx { object, op }) => match self.open_transaction(object) {
@@ -165,9 +166,11 @@ impl Session {
 
     async fn read_span(&self, header: Header, open: Rc<OpenSpan>, request: Request<'_>) -> Encoded {
         let read = async |span: &mut Span| match request {
-            Request::Get { keyspace, key, .. } => encoded(span.get(keyspace, key).await?),
+            Request::Get { keyspace, key, .. } => encoded(self.admit_value(key, span.get(keyspace, key).await?)?),
             Request::KindOf { keyspace, key, .. } => encoded(span.get(keyspace, key).await?.map(|value| value.kind)),
-            Request::MultiGet { keyspace, keys, .. } => encoded(span.multi_get(keyspace, &keys).await?),
+            Request::MultiGet { keyspace, keys, .. } => {
+                encoded(self.admit_values(&keys, span.multi_get(keyspace, &keys).await?)?)
+            }
             Request::Count { options, limit, .. } => encoded(span.count(options, limit).await?),
             Request::Estimate { range, .. } if open.is_snapshot => encoded(span.estimate(range).await?),
             Request::Cursor { options, .. } => self.add_cursor(header, Rc::clone(&open), options),
@@ -193,7 +196,8 @@ impl Session {
 
     async fn run_in_span(&self, header: Header, open: &OpenSpan, op: TxOp<'_>) -> Encoded {
         if let TxOp::GetForUpdate { keyspace, key } = op {
-            return encoded(self.await_locks(header, open, async |span| span.try_lock(keyspace, key).await).await?);
+            let found = self.await_locks(header, open, async |span| span.try_lock(keyspace, key).await).await?;
+            return encoded(self.admit_value(key, found)?);
         } else if let TxOp::WaitTurn = op {
             return encoded(
                 self.await_locks(header, open, async |span| Ok(span.try_turn().await?.then_some(()))).await?,

@@ -39,13 +39,13 @@ impl View<'_> {
         }
     }
 
-    pub fn multi_get(&self, keyspace: Keyspace, keys: &[&[u8]]) -> Encoded {
+    pub fn multi_get(&self, session: &Session, keyspace: Keyspace, keys: &[&[u8]]) -> Encoded {
         if let &View::Latest(client) | View::Replica(client) = self {
-            return View::Snapshot(client, Rc::new(client.view()?)).multi_get(keyspace, keys);
+            return View::Snapshot(client, Rc::new(client.view()?)).multi_get(session, keyspace, keys);
         }
         let mut out = (keys.len() as u32).to_wire();
         for key in keys {
-            self.get(keyspace, key)?.encode(&mut out);
+            session.admit_value(key, self.get(keyspace, key)?)?.encode(&mut out);
             if out.len() > RESULT_BYTES_MAX {
                 return Err(too_large(out.len()));
             }
@@ -154,7 +154,7 @@ impl Session {
     ) -> Result<bool> {
         let mut rows = 0;
         while let Some(entry) = cursor.step(&from, is_backward)? {
-            if (is_string(&entry) || !cursor.strings_only) && !take(entry) {
+            if (is_string(entry.value.kind) || !cursor.strings_only) && !take(entry) {
                 return Ok(false);
             }
             (from, rows) = (Position::Current, rows + 1);
@@ -173,6 +173,7 @@ impl Session {
             entries.len() < len && bytes < PAGE_BYTES
         };
         let is_last = self.walk(&cursor, from, is_backward, take).await?;
+        self.redact_entries(&mut entries);
         encoded((entries, is_last))
     }
 
@@ -205,7 +206,8 @@ impl Session {
         };
         let mut next = self.cancellable(header, or(async { watch.next_update().await.map(Some) }, timeout)).await?;
         let (mut updates, mut bytes) = (Vec::<WatchUpdate>::new(), 0);
-        while let Ok(Some(update)) = next {
+        while let Ok(Some(mut update)) = next {
+            self.redact_update(&mut update);
             bytes += update.to_wire().len();
             updates.push(update);
             next = if bytes < PAGE_BYTES { watch.try_next_update() } else { Ok(None) };

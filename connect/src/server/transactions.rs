@@ -75,7 +75,7 @@ impl Session {
             TxOp::GetForUpdate { keyspace, key } => {
                 let granted = tx().keep(keyspace, key)?;
                 self.await_keys(header, &cell, granted).await?;
-                encoded(tx().get_kept(keyspace, key)?)
+                encoded(self.admit_value(key, tx().get_kept(keyspace, key)?)?)
             }
             TxOp::WaitTurn => {
                 let granted = Pending::all(tx().turn()?);

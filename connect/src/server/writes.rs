@@ -46,7 +46,12 @@ impl Session {
         WriteOptions { durability: self.level(options.durability), ..options }
     }
 
-    pub fn run_op(&self, header: Header, op: Op, guards: Vec<Guard>, options: WriteOptions) -> Pending<Applied> {
+    pub async fn apply_op(&self, header: Header, op: Op, guards: Vec<Guard>, options: WriteOptions) -> Encoded {
+        let read = op.is_read().then(|| op.key.clone());
+        encoded(self.admit_applied(read, self.run_op(header, op, guards, options).await?)?)
+    }
+
+    fn run_op(&self, header: Header, op: Op, guards: Vec<Guard>, options: WriteOptions) -> Pending<Applied> {
         let (key, options) = (op.key.clone(), self.with_level(options));
         let run = move |tx: &mut Tx<'_>| {
             let applied = op.run(tx, options.owner())?;

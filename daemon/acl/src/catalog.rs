@@ -13,11 +13,22 @@ pub struct CatalogEntry {
     pub is_always_allowed: bool,
 }
 
+/// A command that Redis lacks, and that gives access to data which Redis's commands also reach. Rules
+/// written for Redis must not grant more through it, so it also needs its `equivalents`.
+#[derive(Clone, Debug)]
+pub struct Extension {
+    pub command: u32,
+    pub equivalents: Vec<u32>,
+    /// The names by which a rule grants it even without them, such as `cache.get` and `@cache`.
+    pub own_names: Vec<&'static str>,
+}
+
 #[derive(Debug)]
 pub struct Catalog {
     entries: Vec<CatalogEntry>,
     index_by_name: HashMap<String, u32>,
     categories: Vec<(&'static str, u32)>,
+    pub(super) extensions: Vec<Extension>,
 }
 
 impl Catalog {
@@ -25,7 +36,11 @@ impl Catalog {
     pub fn new(entries: Vec<CatalogEntry>, categories: Vec<(&'static str, u32)>) -> Catalog {
         let index_by_name =
             entries.iter().enumerate().map(|(index, entry)| (entry.name.clone(), index as u32)).collect();
-        Catalog { entries, index_by_name, categories }
+        Catalog { entries, index_by_name, categories, extensions: Vec::new() }
+    }
+
+    pub fn with_extensions(self, extensions: Vec<Extension>) -> Catalog {
+        Catalog { extensions, ..self }
     }
 
     pub fn len(&self) -> usize {

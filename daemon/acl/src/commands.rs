@@ -6,7 +6,7 @@
 use std::fmt;
 
 use super::patterns::has_whitespace;
-use super::{Catalog, RuleError};
+use super::{Catalog, Extension, RuleError};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Rule {
@@ -22,6 +22,8 @@ pub struct CommandRules {
     /// The rules start with `+@all`, not `-@all`.
     from_all: bool,
     bits: Vec<u64>,
+    /// The extensions that are denied despite their bit, because an equivalent command is denied.
+    withheld: Vec<u32>,
     rules: Vec<Rule>,
     /// First arguments with which an otherwise denied command is allowed.
     first_args: Vec<(u32, Vec<u8>)>,
@@ -63,7 +65,9 @@ impl CommandRules {
         let is_allowed_arg = |word: &[u8]| {
             self.first_args.iter().any(|(other, granted)| *other == command && granted.eq_ignore_ascii_case(word))
         };
-        self.all || self.has(command) || !self.first_args.is_empty() && first_arg.is_some_and(is_allowed_arg)
+        self.all
+            || self.has(command) && !self.withheld.contains(&command)
+            || !self.first_args.is_empty() && first_arg.is_some_and(is_allowed_arg)
     }
 
     /// Applies a rule. `name` is the rule without its sign.
@@ -97,7 +101,14 @@ impl CommandRules {
             }
         }
         self.record_rule(Rule { grants, name: name.to_ascii_lowercase() });
+        let withheld = catalog.extensions.iter().filter(|extension| self.withholds(extension));
+        self.withheld = withheld.map(|extension| extension.command).collect();
         Ok(())
+    }
+
+    fn withholds(&self, extension: &Extension) -> bool {
+        let is_named = self.rules.iter().any(|rule| rule.grants && extension.own_names.contains(&rule.name.as_str()));
+        self.has(extension.command) && !is_named && !extension.equivalents.iter().all(|command| self.has(*command))
     }
 
     /// Records a rule, and drops the earlier rules that it supersedes: those about the same name or

@@ -26,7 +26,7 @@ mod user;
 mod users;
 
 pub use accounts::{Accounts, Login, LoginRefresh};
-pub use catalog::{Catalog, CatalogEntry};
+pub use catalog::{Catalog, CatalogEntry, Extension};
 pub use error::RuleError;
 pub use file::LoadError;
 pub use live::{LivePermissions, StandingRequest, WaitCheck, WaitKind};

@@ -9,8 +9,8 @@
 use std::sync::{Arc, LazyLock};
 
 use corering_acl::{
-    AclDenial, AclRequest, Catalog, CatalogEntry, Channel, DenialContext, DenialReason, KeyPermission, KeyRequirement,
-    PermissionError, User, WaitKind,
+    AclDenial, AclRequest, Catalog, CatalogEntry, Channel, DenialContext, DenialReason, Extension, KeyPermission,
+    KeyRequirement, PermissionError, User, WaitKind,
 };
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{OwnedRequest, Request};
@@ -110,9 +110,19 @@ pub fn catalog() -> Arc<Catalog> {
         };
         let rows = (0..table::name_count() as u32).map(row).chain(foreign::commands()).collect();
         let categories = Categories::all().map(|(name, bit)| (name.trim_start_matches('@'), bit.0));
-        Arc::new(Catalog::new(rows, categories.chain(foreign::categories()).collect()))
+        let extensions = (0..table::name_count() as u32).filter_map(table::entry_at).filter_map(extension).collect();
+        Arc::new(Catalog::new(rows, categories.chain(foreign::categories()).collect()).with_extensions(extensions))
     });
     Arc::clone(&CATALOG)
+}
+
+fn extension(entry: &'static CommandEntry) -> Option<Extension> {
+    let index_of = |name: &&str| table::find(name.as_bytes()).expect("an equivalent is a command").index;
+    let equivalents = Vec::from_iter(entry.command.equivalents.iter().map(index_of));
+    // Redis has no such category, so a rule that names it was written for Corering.
+    let category = entry.command.categories.has(Categories::CACHE).then_some("@cache");
+    let own_names = [entry.full_name.as_str()].into_iter().chain(category).collect();
+    (!equivalents.is_empty()).then_some(Extension { command: entry.index, equivalents, own_names })
 }
 
 /// A command that the user may not run: the requested one, or the one wrapped in GUARD.

@@ -275,12 +275,13 @@ fn check_every_path(fixture: &mut AclFixture) {
 }
 
 fn check_interactive_transaction(fixture: &mut AclFixture) {
-    fixture.set_user("u", "+@transaction %R~r* %W~w* %W~g");
+    fixture.set_user("u", "+@transaction +@read +@write %R~r* %W~w* %W~g");
     let mut client = fixture.client_as("u");
     let id = client.text("TX.BEGIN");
     for (step, allowed) in [
         ("TX.GET ID r1", true),
         ("TX.GET ID w1", false),
+        ("TX.GETFORUPDATE ID r1", false),
         ("TX.SET ID w1 v", true),
         ("TX.SET ID w1 v GET", false),
         ("TX.SET ID r1 v", false),
@@ -297,7 +298,7 @@ fn check_interactive_transaction(fixture: &mut AclFixture) {
         let is_refused = refusal.as_ref().is_some_and(|message| message.starts_with("NOPERM"));
         assert_eq!(is_refused, !allowed, "{step}: {refusal:?}");
     }
-    fixture.set_user("u", "+@transaction %R~r*");
+    fixture.set_user("u", "+@transaction +@read +@write %R~r*");
     let ended = error(&client.cmd(&format!("TX.COMMIT {id}"))).unwrap();
     assert!(ended.starts_with("NOTX"), "a transaction is rolled back when its write permission is revoked: {ended}");
 }

@@ -357,6 +357,9 @@ pub struct Command<C: 'static = NoConnection> {
     pub keys: &'static [KeySpec],
     /// Must use the parser that the handler uses.
     pub extra_keys: Option<ExtraKeys>,
+    /// For a Corering-specific command on ordinary keys: the Redis commands that give the same
+    /// access. A category of Redis allows it only together with them.
+    pub equivalents: &'static [&'static str],
     pub group: CommandGroup,
     pub since: &'static str,
     pub summary: &'static str,
@@ -392,6 +395,7 @@ impl Command {
             categories: self.categories,
             keys: self.keys,
             extra_keys: self.extra_keys,
+            equivalents: self.equivalents,
             group: self.group,
             since: self.since,
             summary: self.summary,
@@ -421,6 +425,7 @@ impl<C> Command<C> {
             categories: Categories::NONE,
             keys: &[],
             extra_keys: None,
+            equivalents: &[],
             group,
             since,
             summary: "",
@@ -451,6 +456,11 @@ impl<C> Command<C> {
 
     pub const fn extra_keys(mut self, extra_keys: ExtraKeys) -> Command<C> {
         self.extra_keys = Some(extra_keys);
+        self
+    }
+
+    pub const fn equivalents(mut self, equivalents: &'static [&'static str]) -> Command<C> {
+        self.equivalents = equivalents;
         self
     }
 

@@ -26,6 +26,7 @@ const fn row(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> 
 
 pub const COMMANDS: &[Command] = &[
     row("cache.get", -2, Flags::WRITE.or(Flags::BLOCKING).or(ALONE), Handler::Async(get))
+        .equivalents(&["get"])
         .categories(Categories::CACHE.or(Categories::BLOCKING))
         .keys(READ_WRITE_NAME)
         .usage("<key> [LEASE <milliseconds>] [STALE <milliseconds>] [BLOCK <milliseconds>]")
@@ -34,12 +35,14 @@ pub const COMMANDS: &[Command] = &[
             `LEASE`: how long others leave the load to this client (default 30 s). `STALE`: a value is stale during this last part \
             of its time to live. `BLOCK`: waits this long instead of replying `busy`, or without limit for 0."),
     row("cache.fill", -4, WRITES.or(Flags::DENYOOM).or(ALONE), Handler::Keys(fill))
+        .equivalents(&["set"])
         .usage("<key> <token> <value> [PX <milliseconds>]")
         .summary("Stores a loaded value and returns 1. Returns 0, and stores nothing, if the key was invalidated or filled meanwhile."),
     row("cache.abandon", 3, WRITES.or(ALONE), Handler::Keys(abandon))
         .usage("<key> <token>")
         .summary("Ends a lease after a failed load, so that the next client can load at once. Returns 1 if the token was valid, else 0."),
     row("cache.invalidate", -2, WRITES, Handler::Keys(invalidate))
+        .equivalents(&["del"])
         .usage("<key> [STALE <milliseconds>]")
         .summary("Deletes a key and refuses the refills that have begun. Returns 1 if the key existed, else 0.")
         .details("`STALE`: keeps the value for at most this long. Readers must pass at least the same `STALE` to see it as stale."),
@@ -71,6 +74,7 @@ fn get<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Co
         session.count_lookup(key, value.is_some());
         let fields = [Bytes(outcome.as_bytes()), Optional(value.as_deref()), token.map_or(Optional(None), Number)];
         replies::array(&mut session.reply(), &fields);
+        session.invalidate_if_untracked(key);
         Ok(())
     })
 }

@@ -55,17 +55,20 @@ pub const COMMANDS: &[Command] = &[
             a transaction of this connection that failed with `CONFLICT`; the new one inherits its age, and the reply comes when it \
             can proceed. A connection can have at most 100 open transactions."),
     row("tx.get", 3, READS, Handler::Async(get))
+        .equivalents(&["get"])
         .keys(&[KeySpec::one(2, Access::RO.or(Access::ACCESS))])
         .usage("<id> <key>")
         .summary("Returns the string value of a key as the transaction sees it.")
         .details("All reads see one snapshot, taken at the first read, plus the transaction's own writes."),
     row("tx.getforupdate", 3, WRITES, Handler::Async(get_for_update))
-        .keys(&[KeySpec::one(2, Access::RW.or(Access::ACCESS))])
+        .equivalents(&["get", "set"])
+        .keys(&[KeySpec::one(2, Access::RW.or(Access::ACCESS).or(Access::UPDATE))])
         .usage("<id> <key>")
         .summary("Returns the string value of a key and locks the key until the transaction ends. Waits if an older transaction has locked it.")
         .details("It returns the latest value, not the snapshot's. No other transaction can change or lock the key until this one ends. A \
             non-transactional write can change it, and this transaction then cannot commit."),
     row("tx.scan", -2, BASE.or(Flags::READONLY), Handler::Async(scan))
+        .equivalents(&["scan", "get"])
         .extra_keys(scanned_prefix)
         .usage("<id> [PREFIX p] [FROM key | AFTER key] [TO key | BEFORE key] [REVERSE] [LIMIT n]")
         .complexity("O(N) where N is the number of keys returned")
@@ -73,11 +76,13 @@ pub const COMMANDS: &[Command] = &[
         .details("Keys and values alternate in the reply. `LIMIT` defaults to 100 keys. To continue, pass the last key to `AFTER`, or to \
             `BEFORE` in a reverse scan."),
     row("tx.set", -4, WRITES, Handler::Async(set))
+        .equivalents(&["set"])
         .keys(&[KeySpec::one(2, Access::RW.or(Access::ACCESS).or(Access::UPDATE).or(Access::VARIABLE))])
         .usage("<id> <key> <value> [the options of SET]")
         .summary("Sets the string value of a key when the transaction commits.")
         .details("`NX`, `XX`, `IFEQ`, `IFNE`, `GET`, `EX`, `PX`, `EXAT`, `PXAT` and `KEEPTTL` work as in `SET`."),
     row("tx.del", -3, FAST.or(Flags::WRITE), Handler::Async(del))
+        .equivalents(&["del"])
         .keys(&[KeySpec { first: 2, ..KeySpec::all(1, Access::RM.or(Access::DELETE)) }])
         .usage("<id> <key> [<key> ...]")
         .complexity("O(N) where N is the number of keys given")

@@ -22,6 +22,7 @@ const WRITES: Flags = BASE.or(Flags::WRITE);
 
 pub const COMMANDS: &[Command] = &[
     row("tx.prepare", 3, WRITES, Handler::Async(prepare))
+        .equivalents(&["set"])
         .extra_keys(all_keys)
         .usage("<id> <name>")
         .complexity("O(N) where N is the number of keys read and written")
@@ -31,12 +32,14 @@ pub const COMMANDS: &[Command] = &[
         .complexity("O(N) where N is the number of prepared transactions")
         .summary("Lists the prepared transactions, oldest first, each with its name, age and number of writes."),
     row("tx.commitprepared", 2, WRITES, Handler::Async(commit))
+        .equivalents(&["set"])
         .extra_keys(all_keys)
         .usage("<name>")
         .complexity("O(N) where N is the number of keys written")
         .summary("Commits a prepared transaction, and returns the commit number.")
         .details("It works on any connection, and can be repeated. `NOTFOUND`: the name is unknown. `WRONGSTATE`: it was rolled back."),
     row("tx.rollbackprepared", 2, WRITES, Handler::Async(rollback))
+        .equivalents(&["set"])
         .extra_keys(all_keys)
         .usage("<name>")
         .summary("Rolls a prepared transaction back. Returns 1, or 0 if the name is unknown.")

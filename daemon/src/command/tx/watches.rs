@@ -36,12 +36,14 @@ const fn watch_row(name: &'static str, arity: i32, flags: Flags, handler: Handle
 
 pub const COMMANDS: &[Command] = &[
     row("key.put", -3, WRITES, Handler::Keys(put))
+        .equivalents(&["set"])
         .keys(&[KeySpec::one(1, Access::OW.or(Access::UPDATE))])
         .usage("<key> <value> [PX ms] [SESSION id secret]")
         .summary("Sets an ephemeral string, which is deleted when its session ends. The session is the connection's, or the one named.")
         .details("`PX`: the key also expires after this time. `SET` makes it an ordinary key again; after `INCR`, `APPEND` and `EXPIRE` it \
             stays ephemeral. The command can be wrapped in `GUARD`."),
     row("key.seq", -3, WRITES, Handler::Async(seq))
+        .equivalents(&["set"])
         .extra_keys(|request| vec![acl::KeyRequirement::prefix(1, request.arg(1), KeyPermission::WRITE)])
         .usage("<prefix> <value> [EPHEMERAL] [PX ms] [SESSION id secret]")
         .summary("Sets a string under a new key, made of the prefix and an increasing 20-digit number. Returns the key and its version.")
@@ -52,6 +54,7 @@ pub const COMMANDS: &[Command] = &[
         .usage("<key>")
         .summary("Returns the session that owns an ephemeral key, or null if the key is not ephemeral."),
     watch_row("key.watch", -2, WATCHES, Handler::Immediate(watch))
+        .equivalents(&["get"])
         .extra_keys(watched_keys)
         .usage("<key> [PREFIX] [FROM version] [LIMIT bytes]")
         .summary("Streams every change to a key, or to the keys with a prefix, from now on or after a given version.")
