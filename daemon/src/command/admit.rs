@@ -3,8 +3,8 @@
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Protocol, Request};
 
-use super::admin::monitor;
 use super::admin::pubsub::allowed_while_subscribed;
+use super::admin::{monitor, sentinel};
 use super::lock::guard;
 use super::table::CommandEntry;
 use super::transfer::commands::admit_at_replica;
@@ -27,7 +27,7 @@ pub enum Origin {
 #[inline(always)]
 pub fn admit(session: &Session, entry: &CommandEntry, request: Request<'_>, origin: Origin) -> CommandResult {
     // Fast path, taken by almost all requests.
-    if entry.command.group != CommandGroup::Lock
+    if !matches!(entry.command.group, CommandGroup::Lock | CommandGroup::Pubsub)
         && origin == Origin::Request
         && !session.is_observed()
         && !session.shared().replica.is_active()
@@ -80,6 +80,7 @@ fn admit_one(session: &Session, entry: &CommandEntry, request: Request<'_>, orig
     if !session.login().is_unrestricted() {
         permissions::admit(session, entry, request, origin)?;
     }
+    sentinel::refuse_event(session, entry, request)?;
     if session.shared().replica.is_active() {
         admit_at_replica(session, entry)?;
     }

@@ -9,6 +9,7 @@ mod key_queries;
 mod lock_binding;
 pub mod lock_sessions;
 pub mod mailbox;
+pub mod master_names;
 pub mod migrations;
 pub mod monitors;
 pub mod multi;

@@ -23,6 +23,7 @@ use crossbeam_utils::CachePadded;
 use parking_lot::{Condvar, Mutex};
 
 use super::lock_sessions::LockSessions;
+use super::master_names::MasterNames;
 use super::migrations::Migrations;
 use super::monitors::Monitors;
 use super::names::CommandNames;
@@ -149,6 +150,7 @@ pub struct ServerState {
     pub registry: Arc<Registry>,
     pub pubsub: Arc<PubSub>,
     pub migrations: Migrations,
+    pub master_names: MasterNames,
     /// Number of connections blocked on a lock or an element.
     pub blocked: AtomicUsize,
     pub stats: Arc<Stats>,
@@ -183,6 +185,7 @@ impl Shared {
         let server = ServerState {
             latest: Mutex::default(),
             migrations: Migrations::default(),
+            master_names: MasterNames::default(),
             accounts,
             thread_count,
             tls: ArcSwapOption::from_pointee(tls),

@@ -10,6 +10,7 @@ use corering_resp::{Reply, Request};
 use super::cluster::{cluster, my_id};
 use super::topology::Topology;
 use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
+use crate::command::table::CommandEntry;
 use crate::connection::session::Session;
 
 /// Discovery is not `ADMIN`, because applications need it.
@@ -45,6 +46,15 @@ const SUBCOMMANDS: &[Command] = &[
     by_name("sentinels", "2.8.4", Handler::Async(sentinels)).summary("Describes the other nodes."),
     by_name("slaves", "2.8.0", Handler::Async(replicas)).summary("Describes the followers."),
 ];
+
+/// Sentinel clients connect to whatever address is published on `+switch-master`, so only the nodes
+/// may publish there.
+pub fn refuse_event(session: &Session, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
+    if entry.command.name == "publish" && request.arg(1) == b"+switch-master" && session.cluster().is_some() {
+        return Err(CommandError::fixed("ERR only the cluster publishes on +switch-master"));
+    }
+    Ok(())
+}
 
 fn reply_with<'a>(
     session: &'a mut Session,
@@ -90,7 +100,8 @@ fn write_master(reply: &mut Reply<'_>, topology: &Topology, name: &[u8]) {
     write_instance(reply, topology, &topology.leader, name, "master", &more);
 }
 
-fn address<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
+fn address<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    session.shared().master_names.record(request.arg(2));
     reply_with(session, |reply, topology| {
         let (host, port) = topology.leader.host_and_port();
         reply.array(2);
@@ -100,6 +111,7 @@ fn address<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Comm
 }
 
 fn master<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    session.shared().master_names.record(request.arg(2));
     reply_with(session, move |reply, topology| write_master(reply, topology, request.arg(2)))
 }
 
