@@ -65,6 +65,7 @@ fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
         // Warnings first: they may explain an error.
         warnings.iter().try_for_each(|warning| exit::print(format_args!("warning: {warning}\n")))?;
         server::check(&settings)?;
+        cli::encryption::check_key(&settings)?;
         backup::check_directories(&settings)?;
         return exit::print(format_args!("the settings are valid\n"));
     }

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, ArgGroup, ArgMatches, Command};
 use corering_cluster::identity::{hex, random_bytes};
 use corering_cluster::node_dir::NodeDir;
-use corering_engine::encryption::{EncryptionKey, rotate_key};
+use corering_engine::encryption::{EncryptionKey, rotate_key, unlock_dir};
 use corering_engine::salvage::{ConversionKeys, convert};
-use corering_exec::config::key_file;
+use corering_exec::config::{Settings, key_file};
 use corering_exec::exit::{self, Failure};
 
 use crate::cli::args::{path, path_arg, required_path_arg};
@@ -104,4 +104,19 @@ fn run_convert(matches: &ArgMatches) -> Result<(), Failure> {
     convert(&dir, &new, ConversionKeys { from: from.as_ref(), to: to.as_ref() }, &mut |_| ())?;
     let state = if to.is_some() { "encrypted" } else { "unencrypted" };
     exit::print(format_args!("{}: an {state} copy of {}, which was not removed\n", new.display(), dir.display()))
+}
+
+/// Fails if the key does not open the database, or if the backup in `save-to` would refuse it.
+pub fn check_key(settings: &Settings) -> Result<(), Failure> {
+    let key = settings.encryption_key.as_ref();
+    let mismatch = |dir: &Path, key| unlock_dir(dir, key).err().filter(corering_engine::Error::is_wrong_key);
+    mismatch(&settings.dir, key).map_or(Ok(()), Err)?;
+    // The next backup replaces the keyring, so an older master key is no obstacle.
+    match settings.save_to.as_deref().filter(|dir| directories::is_backup(dir)) {
+        Some(dir) if mismatch(dir, None).is_some() != key.is_some() => Err(Failure::usage(format!(
+            "save-to: only one of the database and the backup in {} is encrypted; use a new directory",
+            dir.display()
+        ))),
+        _ => Ok(()),
+    }
 }

@@ -1,17 +1,13 @@
 //! Finds the passwords and lock session secrets in a request, so that MONITOR and SLOWLOG can
 //! redact them.
 
+use corering_exec::config;
 use corering_resp::Request;
 
 use super::table::CommandEntry;
 use crate::command::spec::CommandGroup;
 
-/// The text shown in place of a secret.
-pub const REDACTED: &[u8] = b"(redacted)";
-
-/// Settings whose values are secret.
-const SETTINGS: [&str; 6] =
-    ["requirepass", "user", "masterauth", "masteruser", "tls-key-file-pass", "tls-client-key-file-pass"];
+pub const REDACTED: &[u8] = config::REDACTED.as_bytes();
 
 /// Returns the positions of the secret arguments, in ascending order.
 pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize> {
@@ -28,7 +24,7 @@ pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize
         "acl|setuser" => (2..request.len()).collect(),
         "hello" => after(&[("auth", 1), ("auth", 2)]),
         "migrate" => after(&[("auth", 1), ("auth2", 1), ("auth2", 2)]),
-        "config|set" => after(&SETTINGS.map(|name| (name, 1))),
+        "config|set" => after(&config::SECRET_SETTINGS.map(|name| (name, 1))),
         name if name.starts_with("session.") => vec![2],
         // A GUARD can wrap any of these commands.
         name if entry.command.group == CommandGroup::Lock || name.starts_with("key.") => after(&[("session", 2)]),
@@ -54,6 +50,7 @@ mod tests {
         assert_eq!(hidden("HELLO 3 auth user pw SETNAME x"), [3, 4]);
         assert_eq!(hidden("ACL SETUSER ada >pw on"), [2, 3, 4]);
         assert_eq!(hidden("CONFIG SET timeout 1 MASTERAUTH pw requirepass pw"), [5, 7]);
+        assert_eq!(hidden("CONFIG SET join host:1/secret"), [3]);
         assert_eq!(hidden("MIGRATE host 1 key 0 10 AUTH2 user pw"), [7, 8]);
         assert_eq!(hidden("SESSION.USE 00ff secret"), [2]);
         assert_eq!(hidden("LOCK.ACQUIRE name SESSION 00ff secret"), [4]);

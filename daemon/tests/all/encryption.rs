@@ -211,3 +211,23 @@ fn the_keyring_of_another_database_is_not_damage() {
     refuse(&["check", &text(&dirs[0]), FLAG, &key], "`keyring` belongs to another database");
     assert_refused(Server::try_start_in(&dirs[0], &[FLAG, &key]), "`keyring` belongs to another database");
 }
+
+#[test]
+fn a_slip_in_naming_the_key_is_reported_before_the_start() {
+    let home = tempfile::tempdir().unwrap();
+    let [key, other] = ["key", "other"].map(|name| new_key(home.path(), name));
+    let [dir, backup] = ["data", "backup"].map(|name| text(&home.path().join(name)));
+    let check = |flags: &[&'static str], key: &str| {
+        corering(&[&["serve", "--check", "--dir", &dir, FLAG, key], flags].concat())
+    };
+    assert!(String::from_utf8_lossy(&check(&[], "").stdout).contains("names no key"));
+    assert_eq!(check(&["--encryption-required", "yes"], "").status.code(), Some(1));
+    let (mut server, plain) =
+        (Server::start_in(dir.as_ref(), &[FLAG, &key]), Server::standalone(&["--save-to", &backup]));
+    assert!(server.client().text("INFO persistence").contains("encrypted:1"));
+    assert!(plain.client().text("INFO persistence").contains("encrypted:0"));
+    plain.client().ok("SAVE");
+    assert!(server.stop().success());
+    assert_eq!([&key, &other, ""].map(|key| check(&[], key).status.code()), [Some(0), Some(1), Some(1)]);
+    refuse(&["serve", "--check", "--dir", &dir, FLAG, &key, "--save-to", &backup], "only one of");
+}

@@ -1,5 +1,6 @@
 //! ACL permissions cannot be bypassed.
 
+mod equivalence;
 mod generated;
 mod revocation;
 
@@ -53,7 +54,7 @@ fn migrate_moves_only_permitted_keys() {
 fn a_scan_bound_named_prefix_is_not_taken_for_the_option() {
     let (server, mut admin) = start();
     admin.ok("SET secret 1");
-    let mut user = log_in(&server, "+@transaction ~TO* ~PREFIX*");
+    let mut user = log_in(&server, "+@transaction +@read ~TO* ~PREFIX*");
     let id = user.text("TX.BEGIN");
     assert_eq!(user.text(&format!("TX.SCAN {id} FROM prefix TO z")), NO_KEY);
     assert_eq!(user.text(&format!("TX.SCAN {id} FROM prefix PREFIX s")), NO_KEY);
@@ -86,4 +87,27 @@ fn new_users_get_the_default_channels() {
     assert_eq!(["first", "second", "third"].map(&mut may_publish), [true, true, false]);
     admin.ok("ACL SETUSER first reset +publish");
     assert_ne!(admin.text("ACL DRYRUN first PUBLISH c m"), "OK");
+}
+
+#[test]
+fn config_get_shows_no_secret() {
+    let server =
+        Server::standalone(&["--masterauth", "hunter2", "--user", "app on >hunter2", "--requirepass", "hunter2"]);
+    let mut admin = Client::connect(server.port);
+    admin.ok("AUTH hunter2");
+    let all = String::from_utf8(admin.call_raw(&["CONFIG", "GET", "*"])).unwrap();
+    assert!(all.contains("masterauth\r\n$10\r\n(redacted)") && !all.contains("hunter2"), "{all}");
+}
+
+#[test]
+fn no_client_of_a_cluster_can_announce_a_failover() {
+    let (server, mut admin) = start();
+    admin.ok("MULTI");
+    admin.cmd("PUBLISH +switch-master x");
+    let in_exec = admin.cmd("EXEC");
+    let in_script = admin.cmd("EVAL return(redis.call('publish','+switch-master','x')) 0");
+    let by_user = log_in(&server, "&* +publish").cmd("PUBLISH +switch-master x");
+    for reply in [in_exec, in_script, by_user, admin.cmd("PUBLISH +switch-master x")] {
+        assert_eq!(reply.is_error(), server.is_node(), "{reply:?}");
+    }
 }

@@ -3,13 +3,8 @@
 //! Guards: the message gives line and column. It repeats a value only if its setting is known and
 //! not secret, so that no password reaches a log.
 
+use super::secrets::is_secret;
 use super::{Mutability, find, redis};
-
-/// Settings whose values are never shown.
-pub(super) fn is_secret(name: &str) -> bool {
-    matches!(name, "requirepass" | "user" | "join" | "cluster-secret-file" | "tls-key-file" | "encryption-key-file")
-        || matches!(name, "masterauth" | "tls-client-key-file")
-}
 
 /// The message for a syntax error at byte `offset` of `text`.
 pub(super) fn syntax_error(text: &str, offset: usize, message: &str) -> String {

@@ -37,6 +37,9 @@ impl Settings {
     pub fn load_encryption_key(&mut self) -> Result<(), Failure> {
         self.encryption_key_file = self.encryption_key_file.take().or_else(credential);
         let path = self.encryption_key_file.as_deref();
+        if path.is_none() && self.encryption_required {
+            return Err(Failure::usage("encryption-required is set, but encryption-key-file names no key"));
+        }
         self.encryption_key = path.map(|path| read("encryption-key-file", path)).transpose()?;
         Ok(())
     }

@@ -10,7 +10,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::settings::Settings;
 use super::table::{self, Mutability, SETTINGS, Setting, find};
-use super::{file_errors, redis};
+use super::{file_errors, redis, secrets};
 
 /// Prefix of the environment variables that hold settings.
 const PREFIX: &str = "CORERING_";
@@ -130,15 +130,16 @@ pub fn load(
     let mut settings = Settings::default();
     let (mut layer, mut warnings) = environment_layer(variables);
     if let Some(path) = file {
-        apply(&mut settings, file_layer(&path, &mut warnings)?, &Source::File(path))?;
+        let layer = file_layer(&path, &mut warnings)?;
+        apply(&mut settings, layer, &Source::File(path), &mut warnings)?;
     }
     // A variable that a flag overrides need not be valid, because other software also fills the
     // environment.
     layer.retain(|(setting, ..)| flags.iter().all(|(flag, _)| flag.name != setting.name));
     reject_duplicates(&layer, &Source::Environment)?;
-    apply(&mut settings, layer, &Source::Environment)?;
+    apply(&mut settings, layer, &Source::Environment, &mut warnings)?;
     let flags = flags.into_iter().map(|(setting, values)| (setting, setting.name.to_owned(), values)).collect();
-    apply(&mut settings, flags, &Source::Flag)?;
+    apply(&mut settings, flags, &Source::Flag, &mut warnings)?;
     if settings.maxmemory == 0 && settings.maxmemory_policy != corering_engine::EvictionPolicy::NoEviction {
         warnings.push("`maxmemory-policy` has no effect: `maxmemory` is 0, so nothing is evicted".to_owned());
     }
@@ -168,15 +169,25 @@ fn reject_duplicates(layer: &Layer, source: &Source) -> Result<(), ConfigError> 
     Ok(())
 }
 
-fn apply(settings: &mut Settings, layer: Layer, source: &Source) -> Result<(), ConfigError> {
+fn apply(
+    settings: &mut Settings,
+    layer: Layer,
+    source: &Source,
+    warnings: &mut Vec<String>,
+) -> Result<(), ConfigError> {
     for (setting, name, values) in layer {
+        if setting.name == "encryption-key-file" && values.iter().any(String::is_empty) {
+            warnings.push(format!(
+                "`{name}` is empty, so it names no key; set `encryption-required` to refuse a start without encryption"
+            ));
+        }
         table::clear(setting, settings);
         for value in values {
             (setting.set)(settings, &value).map_err(|reason| ConfigError::InvalidValue {
                 name: name.clone(),
                 source: source.clone(),
                 // Keep passwords out of the message.
-                value: if file_errors::is_secret(setting.name) { "…".to_owned() } else { value },
+                value: if secrets::is_secret(setting.name) { "…".to_owned() } else { value },
                 reason: reason.0,
             })?;
         }

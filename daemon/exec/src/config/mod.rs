@@ -10,6 +10,7 @@ mod layers;
 mod redis;
 mod redis_flags;
 mod scope;
+mod secrets;
 mod settings;
 mod table;
 mod values;
@@ -18,6 +19,7 @@ pub use self::events::EventClasses;
 pub use self::layers::{ConfigError, LoadedSettings, Source, load};
 pub use self::redis_flags::redis_flags;
 pub use self::scope::cluster_parameters;
+pub use self::secrets::{REDACTED, SECRET_SETTINGS};
 pub use self::settings::{DebugCommand, LogFormat, LogLevel, OutputLimit, Settings, TlsMode};
 pub use self::table::{Mutability, SETTINGS, Setting, find};
 pub use self::values::BadValue;
@@ -59,7 +61,7 @@ impl ConfigParameter {
     /// Changes the setting in a running server. Its current value is always accepted.
     pub fn change(self, settings: &mut Settings, value: &str) -> Result<(), BadValue> {
         let before = self.get(settings);
-        if value == before {
+        if value == before || value == self.show(settings) {
             return Ok(());
         }
         let setting = match self {

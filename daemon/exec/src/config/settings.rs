@@ -69,6 +69,7 @@ pub struct SourceSettings {
     pub cert_file: Option<PathBuf>,
     pub key_file: Option<PathBuf>,
     pub skips_unsupported: bool,
+    pub allows_incomplete: bool,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -105,6 +106,7 @@ pub struct Settings {
     pub history_bytes: u64,
     pub compression: Compression,
     pub encryption_key_file: Option<PathBuf>,
+    pub encryption_required: bool,
     /// Set by [`Settings::load_encryption_key`].
     pub encryption_key: Option<EncryptionKey>,
     /// Directory of the log archive, which also receives every commit.
@@ -219,6 +221,7 @@ impl Default for Settings {
             history_bytes: engine.history_bytes,
             compression: engine.compression,
             encryption_key_file: None,
+            encryption_required: false,
             encryption_key: None,
             keep_log: None,
             save_to: None,

@@ -176,7 +176,14 @@ pub fn optional_address(text: &str) -> Result<Option<SocketAddr>, BadValue> {
         return Ok(None);
     }
     let to_error = |_| BadValue(format!("expected an address and a port, such as 127.0.0.1:9121, not {text:?}"));
-    text.parse().map(Some).map_err(to_error)
+    match text.split_once(':') {
+        Some(("localhost", port)) => format!("127.0.0.1:{port}").parse(),
+        // As in Prometheus and its exporters.
+        Some(("", port)) => format!("0.0.0.0:{port}").parse(),
+        _ => text.parse(),
+    }
+    .map(Some)
+    .map_err(to_error)
 }
 
 /// A path. A leading `~/` expands to the home directory, as in a shell, unless the literal path

@@ -32,7 +32,7 @@ const SUBCOMMANDS: &[Command] = &[
         .usage("<pattern> [<pattern> ...]")
         .complexity("O(N) where N is the number of patterns")
         .summary("Returns the settings that match a pattern.")
-        .differs("`requirepass` is returned as the SHA-256 hash of the password. `CONFIG SET` also accepts that form."),
+        .differs("`requirepass` is returned as the SHA-256 hash of the password, and `masterauth` and the secret of `join` as `(redacted)`. `CONFIG SET` also accepts those forms."),
     sub("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help."),
     sub("resetstat", 2, "2.0.0", ADMIN, Handler::Immediate(resetstat))
         .tips(ALL_NODES)
@@ -61,7 +61,7 @@ fn get(session: &mut Session, request: Request<'_>) -> CommandResult {
         if let Some(pattern) = request.skip(2).iter().find(matching)
             && let Some(setting) = config::find_parameter(name)
         {
-            found.push((if glob::is_literal(pattern) { pattern } else { name.as_bytes() }, setting.get(settings)));
+            found.push((if glob::is_literal(pattern) { pattern } else { name.as_bytes() }, setting.show(settings)));
         }
     }
     let mut reply = session.reply();

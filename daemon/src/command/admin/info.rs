@@ -307,6 +307,7 @@ pub(super) fn persistence(shared: &Shared) -> String {
             Durability::Interval(time) => format!("interval:{}", time.as_millis()),
             Durability::None => "none".to_owned(),
         },
+        "encrypted": u8::from(shared.services.settings().encryption_key.is_some()),
         "log_bytes": engine.sum(|shard| shard.log_file_bytes),
         "tables": engine.sum(|shard| shard.tables),
         "table_runs": engine.sum(|shard| shard.runs),
