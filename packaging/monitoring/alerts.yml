@@ -11,7 +11,12 @@ groups:
         expr: corering_refuses_writes == 1
         for: 30s
         labels: { severity: critical }
-        annotations: { summary: "Writes are refused, because a disk is full or the cluster has no leader." }
+        annotations: { summary: "Writes are refused, because a disk is full, the cluster has no leader, or a move from Redis has stopped." }
+      - alert: CoreringLostItsSource
+        expr: corering_source_link_down == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: "The copy of the Redis server is stale. See master_link_error in INFO replication." }
       - alert: CoreringDiskIsFullTomorrow
         expr: predict_linear(corering_disk_free_bytes[6h], 86400) < 0
         for: 30m

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use corering_exec::config::{self, SETTINGS, Settings};
+use corering_exec::config::{self, LoadedSettings, SETTINGS, Settings};
 use corering_exec::exit::{self, Failure};
 use corering_rdb::aof::parse_manifest;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
@@ -17,6 +17,8 @@ use crate::cli::args::{path, path_arg};
 use crate::server::files::{self, Import};
 
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
+const NOT_EXPORTED: &str =
+    "an RDB file has no ephemeral keys, locks, queues, sagas or named keyspaces; a backup has them";
 /// How often progress is printed without a terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -59,9 +61,30 @@ fn load_settings(matches: &ArgMatches) -> Result<Settings, Failure> {
     let variables =
         std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let file = matches.get_one::<PathBuf>("config").map(PathBuf::as_path);
-    let mut settings = config::load(file, variables, flags.collect()).map_err(Failure::usage)?.settings;
+    let LoadedSettings { mut settings, warnings } =
+        config::load(file, variables, flags.collect()).map_err(Failure::usage)?;
+    warnings.iter().for_each(|warning| warn(warning));
     settings.load_encryption_key()?;
     Ok(settings)
+}
+
+/// Standard output may hold an export.
+fn warn(text: &str) {
+    let _ = writeln!(io::stderr(), "warning: {text}");
+}
+
+/// Warns if a manifest beside `path` lists it as one of several parts.
+fn warn_of_other_parts(path: &Path) {
+    let dir = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let parts = manifest_files(dir).ok().flatten().unwrap_or_default();
+    if parts.len() > 1 && parts.iter().any(|part| part.file_name() == path.file_name()) {
+        warn(&format!(
+            "{} is only one of the {} parts of an append-only file; to get all writes, import the directory {}",
+            path.display(),
+            parts.len(),
+            dir.display()
+        ));
+    }
 }
 
 fn file_error(status: i32, path: &Path, error: impl std::fmt::Display) -> Failure {
@@ -112,6 +135,9 @@ pub fn run_import(matches: &ArgMatches) -> Result<(), Failure> {
     for path in &given {
         let listed = manifest_files(path)?;
         let may_be_empty = listed.is_some();
+        if listed.is_none() {
+            warn_of_other_parts(path);
+        }
         for path in listed.unwrap_or_else(|| vec![path.to_path_buf()]) {
             let unreadable = |error| file_error(exit::USAGE, &path, error);
             let (content, size) = open(&path).map_err(unreadable)?;
@@ -163,7 +189,7 @@ pub fn run_export(matches: &ArgMatches) -> Result<(), Failure> {
     partial.as_file().sync_all().map_err(failed)?;
     partial.persist_noclobber(path).map_err(|error| failed(error.error))?;
     File::open(parent).and_then(|directory| directory.sync_all()).map_err(failed)?;
-    exit::print(format_args!("exported {keys} keys to {}, for {servers}\n", path.display()))
+    exit::print(format_args!("exported {keys} keys to {}, for {servers}\n{NOT_EXPORTED}\n", path.display()))
 }
 
 fn progress_bar(total: Option<u64>) -> ProgressBar {

@@ -150,6 +150,9 @@ pub fn check_space<'a>(
     session: &Session,
     commands: impl IntoIterator<Item = (&'static CommandEntry, Request<'a>)>,
 ) -> CommandResult {
+    if session.replayed.is_some() {
+        return Ok(());
+    }
     let (client, mut keyspace) = (session.client(), session.keyspace());
     for (entry, request) in commands {
         if entry.command.name == "select" {

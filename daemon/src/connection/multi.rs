@@ -37,7 +37,8 @@ impl Session {
 
     /// Queues a command for EXEC.
     pub fn enqueue(&mut self, command: u32, request: Request<'_>) -> CommandResult {
-        let max = self.limits().stored_request_len;
+        // The source of a replayed transaction has applied its own limit.
+        let max = if self.replayed.is_some() { usize::MAX } else { self.limits().stored_request_len };
         let kept = OwnedRequest::new(request);
         if let Some(queue) = &mut self.queue {
             queue.bytes += kept.size();

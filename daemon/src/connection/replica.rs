@@ -50,6 +50,16 @@ impl Replica {
         self.is_incomplete.load(Ordering::Acquire)
     }
 
+    /// Why replication has stopped, if it has.
+    pub fn stop_cause(&self) -> Option<String> {
+        self.status.lock().as_ref().filter(|it| it.state == LinkState::Failed).map(|it| it.last_error.clone())
+    }
+
+    /// Whether the server follows a source and receives nothing from it.
+    pub fn is_link_down(&self) -> bool {
+        self.status.lock().as_ref().is_some_and(|it| matches!(it.state, LinkState::Connecting | LinkState::Failed))
+    }
+
     pub fn update(&self, change: impl FnOnce(&mut LinkStatus)) {
         if let Some(status) = &mut *self.status.lock() {
             change(status);

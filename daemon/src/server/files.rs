@@ -24,7 +24,7 @@ use corering_types::key::rdb_export;
 use super::process_state::ProcessState;
 use crate::command::functions::load_stored_libraries;
 use crate::command::transfer::follow::stored_source;
-use crate::command::transfer::loader::{LoadError, Loader, has_keys, is_incomplete, refuse_prepared};
+use crate::command::transfer::loader::{LoadError, Loader, count_keys, has_keys, is_incomplete, refuse_prepared};
 use crate::connection::shared::Shared;
 use crate::directories;
 use crate::logging::LevelHandle;
@@ -112,7 +112,14 @@ fn load_files(shared: &Arc<Shared>, import: Import) -> Result<ImportReport, Fail
         field_expiry::mark_in_use(&shared.engine.client())?;
     }
     loader.complete().map_err(|error| loader.failure(error, SKIP_OPTION))?;
-    Ok(ImportReport { keys: loader.keys, libraries: loader.libraries, commands, skipped: loader.unsupported() })
+    let client = shared.engine.client();
+    client.hold_clock(None);
+    Ok(ImportReport {
+        keys: count_keys(&client)?,
+        libraries: loader.libraries,
+        commands,
+        skipped: loader.unsupported(),
+    })
 }
 
 /// Loads a snapshot, commands, or a snapshot followed by commands. Returns the number of commands.

@@ -20,7 +20,7 @@ use hyper::body::Incoming;
 use hyper::rt::ReadBufCursor;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response};
+use hyper::{Request, Response, StatusCode};
 use parking_lot::Mutex;
 
 /// The maximum number of concurrent connections of a listener. A request takes a few milliseconds.
@@ -29,6 +29,17 @@ const CONNECTIONS_MAX: usize = 64;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Requests from browsers and scrapers are far smaller.
 pub const REQUEST_BYTES_MAX: usize = 16 << 10;
+
+/// Begins a response, with the headers that HTTP requires for its status.
+pub fn response_with(status: StatusCode) -> hyper::http::response::Builder {
+    let response = Response::builder().status(status);
+    match status {
+        StatusCode::METHOD_NOT_ALLOWED => response.header(hyper::header::ALLOW, "GET, HEAD"),
+        // A scheme that browsers do not know, so that they show no dialog of their own.
+        StatusCode::UNAUTHORIZED => response.header(hyper::header::WWW_AUTHENTICATE, "Corering"),
+        _ => response,
+    }
+}
 
 pub fn bind(address: SocketAddr, setting: &str) -> Result<TcpListener, Failure> {
     TcpListener::bind(address)

@@ -152,7 +152,7 @@ fn render(sources: &MetricSources) -> Option<String> {
     } else if let Some(shared) = server {
         services::write(&shared.engine.client().ignoring_intents(), &mut text);
         write_process(&shared.services.settings().dir, &mut text);
-        write_refusal(shared.stats.refuses_writes(), &mut text);
+        write_refusal(shared.stats.refuses_writes() || shared.replica.stop_cause().is_some(), &mut text);
         write_engine(&shared.engine, &mut text);
         prepared::write(&shared.engine.client(), &mut text);
         caches::write(&shared.engine.client(), &mut text);
@@ -240,6 +240,14 @@ fn write_server(shared: &Shared, text: &mut Exposition) {
     text.single("corering_connected_clients", GAUGE, "Open client connections.", clients);
     let blocked = shared.blocked.load(Ordering::Relaxed);
     text.single("corering_blocked_clients", GAUGE, "Clients blocked on a lock or an element.", blocked);
+    text.single(
+        "corering_encrypted",
+        GAUGE,
+        "1 if the data is encrypted at rest.",
+        u8::from(settings.encryption_key.is_some()),
+    );
+    let help = "1 while the server follows a source with REPLICAOF and has no link to it, or replication has stopped.";
+    text.single("corering_source_link_down", GAUGE, help, u8::from(shared.replica.is_link_down()));
     let sum = shared.stats.total();
     for (name, help, value) in [
         ("corering_connections_total", "Connections accepted.", sum.connections),
@@ -321,7 +329,12 @@ fn write_process(dir: &Path, text: &mut Exposition) {
 
 fn write_refusal(refuses: bool, text: &mut Exposition) {
     let refuses = u8::from(refuses);
-    text.single("corering_refuses_writes", GAUGE, "1 while writes are rejected because the disk is full.", refuses);
+    text.single(
+        "corering_refuses_writes",
+        GAUGE,
+        "1 while writes are rejected: the disk is full, a group has no leader, or a move from Redis has stopped.",
+        refuses,
+    );
 }
 
 fn write_engine(engine: &Engine, text: &mut Exposition) {

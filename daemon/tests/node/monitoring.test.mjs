@@ -14,6 +14,7 @@ const FOLDER = `${process.env.CORERING_TEST_ROOT}/packaging/monitoring`;
 const FAULTS = [
     ["IsDown", /^up/, "0+0"],
     ["RefusesWrites", /refuses_writes/, "1+0"],
+    ["LostItsSource", /source_link_down/, "1+0"],
     ["DiskIsFullTomorrow", /disk_free/, "1000-1"],
     ["FoundDamage", /damaged_blocks/, "1+0"],
     ["BackupFails", /backup_failing/, "1+0"],

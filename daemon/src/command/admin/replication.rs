@@ -261,7 +261,9 @@ pub fn info_section(session: &Session) -> String {
             field("master_sync_in_progress", &u8::from(link.state == LinkState::Loading));
             field("master_sync_read_bytes", &link.snapshot_bytes);
             field("slave_repl_offset", &link.offset);
+            field("slave_priority", &0);
             field("slave_read_only", &1);
+            field("replica_announced", &0);
             field("slave_skipped", &link.skipped);
             (link.offset, Vec::new())
         }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use corering_engine::{Engine, Error};
 use corering_exec::METADATA;
@@ -23,6 +23,8 @@ use crate::connection::shared::Shared;
 
 const SKIP_OPTION: &str = "`replica-skip-unsupported yes`";
 const INFO_BYTES_MAX: usize = 1 << 20;
+/// Replication pauses while the clock's connection is opened, so attempts must be rare.
+const CLOCK_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A restored backup has another id, so it does not follow the source, which would replace its keys.
 fn source_key(engine: &Engine) -> Vec<u8> {
@@ -68,6 +70,15 @@ pub fn start(shared: &Arc<Shared>, host: String, port: u16) -> Result<bool, Fail
 pub fn promote(shared: &Arc<Shared>) -> Result<(), Failure> {
     let (replica, client) = (&shared.replica, shared.engine.client());
     let mut thread = replica.thread.lock();
+    if let Some(cause) = replica.stop_cause()
+        && !replica.is_incomplete()
+        && !shared.services.settings().source.allows_incomplete
+    {
+        return Err(Failure::usage(format!(
+            "replication has stopped, so the source's later writes are missing ({cause}); repeat REPLICAOF to start \
+             over, or set `replica-allow-incomplete yes` to keep the data as it is"
+        )));
+    }
     replica.join(&mut thread);
     replica.update(|status| status.state = LinkState::Failed);
     let was_incomplete = replica.is_incomplete();
@@ -144,7 +155,8 @@ impl<'a> Follower<'a> {
 
     fn follow(&mut self) -> Result<std::convert::Infallible, LoadError> {
         let mut link = self.synchronize()?;
-        let mut clock = SourceClock { link: Link::open(self.shared, &self.host, self.port).ok(), sample: None };
+        let (shared, host, port) = (self.shared, self.host.clone(), self.port);
+        let mut clock = SourceClock::new(Box::new(move || Link::open(shared, &host, port).ok()));
         let client = self.shared.engine.client();
         let (mut acknowledged, mut must_acknowledge, mut sampled) = (Instant::now(), true, Instant::now());
         loop {
@@ -179,8 +191,9 @@ impl<'a> Follower<'a> {
     /// Returns a link whose next byte follows `self.offset`.
     fn synchronize(&mut self) -> Result<Link<'a>, LoadError> {
         let mut link = Link::open(self.shared, &self.host, self.port)?;
+        // No `listening-port` is sent. A Sentinel would connect to it, and could promote this server,
+        // or make it follow the source again after the move.
         // A server rejects the options that it does not know. Valkey picks its RDB format by the version.
-        link.call(&["REPLCONF", "listening-port", &self.shared.identity.load().port.to_string()])?;
         link.call(&["REPLCONF", "capa", "eof", "capa", "psync2"])?;
         link.call(&["REPLCONF", "version", "9.1.0"])?;
         let reply = match &self.history {
@@ -232,25 +245,44 @@ impl<'a> Follower<'a> {
 /// Reads the source's time together with its offset, on a second connection. If the source does not
 /// allow that, the held clock stands still.
 struct SourceClock<'a> {
+    open: Box<dyn Fn() -> Option<Link<'a>> + 'a>,
     link: Option<Link<'a>>,
+    /// When the last attempt to connect has ended.
+    opened_at: Instant,
+    /// The source has accepted the first connection and not answered on it. It then gets no other.
+    is_mute: bool,
     /// An offset, and a time in Unix milliseconds before which no later command ran.
     sample: Option<(u64, u64)>,
 }
 
-impl SourceClock<'_> {
+impl<'a> SourceClock<'a> {
+    fn new(open: Box<dyn Fn() -> Option<Link<'a>> + 'a>) -> SourceClock<'a> {
+        let link = open();
+        SourceClock { open, is_mute: link.is_some(), link, opened_at: Instant::now(), sample: None }
+    }
+
     fn time_at(&mut self, applied: u64, history: Option<&str>) -> Option<u64> {
         self.sample = self.sample.or_else(|| self.take_sample(history));
         self.sample.take_if(|(offset, _)| *offset <= applied).map(|(_, unix_ms)| unix_ms)
     }
 
     fn take_sample(&mut self, history: Option<&str>) -> Option<(u64, u64)> {
+        if self.link.is_none() && !self.is_mute && self.opened_at.elapsed() >= CLOCK_RETRY_INTERVAL {
+            (self.link, self.opened_at) = ((self.open)(), Instant::now());
+        }
         let mut link = self.link.take()?;
-        let len = link.call(&["INFO"]).ok()?.strip_prefix('$')?.parse().ok().filter(|len| *len < INFO_BYTES_MAX)?;
+        let reply = link.call(&["INFO"]).ok()?;
+        self.is_mute = false;
+        if reply.starts_with("-BUSY") || reply.starts_with("-LOADING") || reply.starts_with("-NOPERM") {
+            self.link = Some(link);
+            return None;
+        }
+        let len = reply.strip_prefix('$')?.parse().ok().filter(|len| *len < INFO_BYTES_MAX)?;
         let info = String::from_utf8_lossy(link.input.bytes(len).ok()?).into_owned();
+        self.link = Some(link);
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name));
         let number = |name: &str| field(name)?.parse::<u64>().ok();
         let sample = (number("master_repl_offset:")?, number("server_time_usec:")? / 1000);
-        self.link = Some(link);
         // The commands of a source that is itself a replica ran at an unknown earlier time.
         (field("role:") == Some("master") && field("master_replid:") == history).then_some(sample)
     }

@@ -22,6 +22,7 @@ use corering_types::key::rdb_import::KeyImporter;
 use futures_lite::future::block_on;
 
 use super::replay::{FailedCommand, Replayer};
+use super::skipping::{self, Verdict, exists};
 use crate::connection::shared::Shared;
 
 const INCOMPLETE_KEY: &[u8] = corering_engine::check::IMPORT_MARKER;
@@ -67,6 +68,17 @@ pub fn has_keys(client: &Client) -> Result<bool, Error> {
     (0..DATABASES).map(Keyspace).try_fold(false, |found, keyspace| {
         Ok(found || block_on(client.scan_once(&snapshot, ScanRange::all(keyspace)))?.next_key()?.is_some())
     })
+}
+
+pub fn count_keys(client: &Client) -> Result<u64, Error> {
+    let (snapshot, mut count) = (client.snapshot()?, 0);
+    for keyspace in (0..DATABASES).map(Keyspace) {
+        let mut scan = block_on(client.scan_once(&snapshot, ScanRange::all(keyspace)))?;
+        while scan.next_key()?.is_some() {
+            count += 1;
+        }
+    }
+    Ok(count)
 }
 
 pub struct Loader {
@@ -182,31 +194,85 @@ impl Loader {
     }
 
     pub fn apply(&mut self, commands: Commands) -> Result<(), LoadError> {
-        let commands = self.without_missing_databases(commands);
+        let commands = self.without_unsupported(commands)?;
         self.replay(commands)?;
         self.check_supported()
     }
 
-    fn without_missing_databases(&mut self, commands: Commands) -> Commands {
+    /// Rewrites the commands that involve a missing database, or a key that may have been left out.
+    fn without_unsupported(&mut self, commands: Commands) -> Result<Commands, LoadError> {
         let is = |request: Request<'_>, name: &str| request.arg(0).eq_ignore_ascii_case(name.as_bytes());
         let selected = |request: Request<'_>| request.get(1).filter(|_| is(request, "select")).and_then(parse_u64);
-        let exists = |database: u64| database < DATABASES.into();
-        let selections = || commands.iter().filter_map(|(_, request)| selected(request));
-        if exists(self.database) && selections().all(exists) {
-            self.database = selections().next_back().unwrap_or(self.database);
-            return commands;
+        let skips = self.skips_unsupported;
+        let judge = |request, database| match skipping::judge(request, database) {
+            Verdict::Replace(..) if !skips => Verdict::Run,
+            verdict => verdict,
+        };
+        let mut last = self.database;
+        let is_plain = commands.iter().all(|(_, request)| {
+            last = selected(request).unwrap_or(last);
+            judge(request, last) == Verdict::Run
+        });
+        if is_plain {
+            self.database = last;
+            return Ok(commands);
         }
-        let global = ["multi", "exec", "ping", "replconf", "publish", "spublish", "function", "flushall", "swapdb"];
-        let mut kept = Commands::default();
+        let (mut kept, mut is_in_multi) = (Commands::default(), false);
         for (offset, request) in commands.iter() {
             self.database = selected(request).unwrap_or(self.database);
-            if exists(self.database) || global.iter().any(|name| is(request, name)) {
-                kept.push(offset, &request.iter().collect::<Vec<_>>());
-            } else if !is(request, "select") {
-                self.note(format!("database {}", self.database), format!("byte {offset}"));
-            }
+            is_in_multi = is(request, "multi") || is_in_multi && !is(request, "exec");
+            let (own, args) = (self.database, Vec::from_iter(request.iter()));
+            let run_in = |kept: &mut Commands, database: u64, args: &[&[u8]]| {
+                kept.push(offset, &[b"SELECT", database.to_string().as_bytes()]);
+                kept.push(offset, args);
+                kept.push(offset, &[b"SELECT", if exists(own) { own } else { 0 }.to_string().as_bytes()]);
+            };
+            let missing = match judge(request, own) {
+                Verdict::Run => {
+                    kept.push(offset, &args);
+                    continue;
+                }
+                Verdict::Replace(database, key) => {
+                    (!is_in_multi).then(|| kept.push(offset, &[b"MULTI"]));
+                    run_in(&mut kept, database, &[b"DEL", key]);
+                    kept.push(offset, &args);
+                    (!is_in_multi).then(|| kept.push(offset, &[b"EXEC"]));
+                    continue;
+                }
+                Verdict::Skip(_) if is(request, "select") => continue,
+                Verdict::Skip(missing) => missing,
+                Verdict::MoveOut(key, missing) => {
+                    if skips {
+                        kept.push(offset, &[b"DEL", key]);
+                    }
+                    missing
+                }
+                Verdict::Swap(other, missing) if !exists(other) => {
+                    self.note_database(other, offset);
+                    missing
+                }
+                Verdict::Swap(other, missing) if !self.may_have_skipped(missing) => {
+                    if skips {
+                        run_in(&mut kept, other, &[b"FLUSHDB"]);
+                    }
+                    missing
+                }
+                Verdict::Swap(_, missing) | Verdict::Stop(missing) => {
+                    let name = request.arg(0).to_ascii_uppercase().escape_ascii().to_string();
+                    return Err(cannot_skip(offset, &format!("{name} takes keys from database {missing}")));
+                }
+            };
+            self.note_database(missing, offset);
         }
-        kept
+        Ok(kept)
+    }
+
+    fn note_database(&mut self, database: u64, offset: u64) {
+        self.note(format!("database {database}"), format!("byte {offset}"));
+    }
+
+    fn may_have_skipped(&self, database: u64) -> bool {
+        self.unsupported.contains_key(&format!("database {database}")) || self.unsupported.len() >= KINDS_MAX
     }
 
     fn run(&mut self, offset: u64, args: &[&[u8]]) -> Result<(), LoadError> {
@@ -218,7 +284,10 @@ impl Loader {
     fn replay(&mut self, commands: Commands) -> Result<(), LoadError> {
         for FailedCommand { offset, name, error } in self.replayer.run(commands)? {
             let what = match error {
-                None => format!("command {name}"),
+                None if skipping::is_of_missing_type(&name) => format!("command {name}"),
+                None => {
+                    return Err(cannot_skip(offset, &format!("the command {name} is unknown, and may change any key")));
+                }
                 Some(error) if error.starts_with("ERR Bad data format: RDB type") => "RESTORE of another type".into(),
                 Some(error) if error == "ERR no such key" && self.skipped() > 0 => format!("{name} of a skipped key"),
                 Some(error) => {
@@ -263,6 +332,10 @@ impl Loader {
             LoadError::Failed(failure) => failure,
         }
     }
+}
+
+fn cannot_skip(offset: u64, why: &str) -> LoadError {
+    LoadError::Failed(Failure::usage(format!("at byte {offset}: unsupported data that cannot be left out: {why}")))
 }
 
 fn exceeded_limit(part: &Part) -> Option<String> {

@@ -5,3 +5,4 @@ pub mod follow;
 mod link;
 pub mod loader;
 mod replay;
+mod skipping;

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use corering_engine::{Durability, Error, Local, ShardId};
+use corering_engine::{Durability, Error, Local, ShardId, VALUE_LEN_MAX};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_rdb::aof::Commands;
 use corering_resp::{OwnedRequest, ReplyReader, Request, Value, parse_i64};
@@ -81,7 +81,10 @@ fn new_session(shared: Arc<Shared>, local: Local) -> Session {
 
 async fn replay(session: &mut Session, commands: &Commands) -> Vec<FailedCommand> {
     session.refresh_settings();
-    Arc::make_mut(&mut session.executor.ctx.settings).durability = Durability::None;
+    let settings = Arc::make_mut(&mut session.executor.ctx.settings);
+    settings.durability = Durability::None;
+    // The source has applied its own limits for clients.
+    (settings.proto_max_bulk_len, settings.client_output_buffer_limit.hard_bytes) = (VALUE_LEN_MAX as u64, 0);
     session.executor.pipelined = true;
     let (last, lag_ms) = (LastCommand::default(), system_ms().saturating_sub(session.wall_ms()));
     let (mut failures, mut started) = (Vec::new(), Vec::new());
@@ -91,16 +94,19 @@ async fn replay(session: &mut Session, commands: &Commands) -> Vec<FailedCommand
     };
     for (offset, request) in commands.iter() {
         let name = request.arg(0);
-        if IGNORED.iter().any(|ignored| name.eq_ignore_ascii_case(ignored)) {
+        // Only the state of a slot migration. Its keys are moved by other commands.
+        let is_sync_slots = name.eq_ignore_ascii_case(b"cluster")
+            && request.get(1).is_some_and(|it| it.eq_ignore_ascii_case(b"syncslots"));
+        if is_sync_slots || IGNORED.iter().any(|ignored| name.eq_ignore_ascii_case(ignored)) {
             continue;
         }
         let outcome = match resolve(&last, request) {
             Ok(Resolved::Run(entry)) => {
                 let adjusted = match entry.command.name {
-                    "xadd" => match producer_option(request) {
+                    "xadd" | "xtrim" => match AppliedOptions::of(request) {
                         // Redis also logs the duplicates that it has dropped, but gives them no ID.
-                        Some((_, b"*")) => continue,
-                        found => found.map(|(option, _)| without(request, option)),
+                        AppliedOptions { producer: Some(_), next: Some(b"*"), .. } => continue,
+                        applied => applied.remove_from(request),
                     },
                     _ => add_to_relative_expiry(entry, request, lag_ms),
                 };
@@ -174,21 +180,41 @@ fn add_to_relative_expiry(entry: &CommandEntry, request: Request<'_>, lag_ms: u6
     Some(OwnedRequest::from_args(&args))
 }
 
-/// Finds the option `IDMP` or `IDMPAUTO` of an XADD, and its ID. The source has already applied it.
-fn producer_option(request: Request<'_>) -> Option<(Range<usize>, &[u8])> {
-    let (mut at, mut option) = (2, None);
-    loop {
-        at += match request.get(at)?.to_ascii_lowercase().as_slice() {
-            b"idmp" => option.insert(at..at + 3).len(),
-            b"idmpauto" => option.insert(at..at + 2).len(),
-            b"nomkstream" | b"keepref" | b"delref" | b"acked" => 1,
-            b"maxlen" | b"minid" | b"limit" => 2 + usize::from(matches!(request.get(at + 1)?, b"=" | b"~")),
-            _ => return option.zip(request.get(at)).filter(|_| request.len() > at + 2),
-        };
-    }
+/// The options of an XADD or XTRIM that the source has already applied, and still logs.
+#[derive(Default)]
+struct AppliedOptions<'a> {
+    /// `IDMP` or `IDMPAUTO`.
+    producer: Option<Range<usize>>,
+    /// The source has replaced `~` by an exact threshold, beside which a client may not give `LIMIT`.
+    limit: Option<Range<usize>>,
+    /// The argument after all options: the ID of an XADD.
+    next: Option<&'a [u8]>,
 }
 
-fn without(request: Request<'_>, args: Range<usize>) -> OwnedRequest {
-    let kept = request.iter().enumerate().filter(|(at, _)| !args.contains(at)).map(|(_, arg)| arg.to_vec());
-    OwnedRequest::from_args(&kept.collect::<Vec<_>>())
+impl<'a> AppliedOptions<'a> {
+    fn of(request: Request<'a>) -> AppliedOptions<'a> {
+        let (mut at, mut found, mut is_approximate) = (2, AppliedOptions::default(), false);
+        while let Some(word) = request.get(at) {
+            at += match word.to_ascii_lowercase().as_slice() {
+                b"idmp" => found.producer.insert(at..at + 3).len(),
+                b"idmpauto" => found.producer.insert(at..at + 2).len(),
+                b"limit" => found.limit.insert(at..at + 2).len(),
+                b"nomkstream" | b"keepref" | b"delref" | b"acked" => 1,
+                b"maxlen" | b"minid" => {
+                    is_approximate = matches!(request.get(at + 1), Some(b"~"));
+                    2 + usize::from(matches!(request.get(at + 1), Some(b"=" | b"~")))
+                }
+                _ => break,
+            };
+        }
+        let producer = found.producer.filter(|_| request.len() > at + 2);
+        AppliedOptions { producer, limit: found.limit.filter(|_| !is_approximate), next: request.get(at) }
+    }
+
+    fn remove_from(&self, request: Request<'_>) -> Option<OwnedRequest> {
+        self.producer.as_ref().or(self.limit.as_ref())?;
+        let is_applied = |at: &usize| self.producer.iter().chain(&self.limit).any(|option| option.contains(at));
+        let kept = request.iter().enumerate().filter(|(at, _)| !is_applied(at)).map(|(_, arg)| arg.to_vec());
+        Some(OwnedRequest::from_args(&kept.collect::<Vec<_>>()))
+    }
 }

@@ -178,8 +178,7 @@ fn is_literal_host(host: &str) -> bool {
 }
 
 fn response(status: StatusCode, media_type: &str, body: String) -> Response<String> {
-    Response::builder()
-        .status(status)
+    http::response_with(status)
         .header(header::CONTENT_TYPE, format!("{media_type}; charset=utf-8"))
         .header(header::CONTENT_LENGTH, body.len())
         .header(header::CONTENT_SECURITY_POLICY, CONTENT_POLICY)

@@ -56,7 +56,7 @@ fn ring(client: &mut Client<'_>, _: Query<'_>) -> Result<Json, HttpError> {
     let server = client.console.server().ok_or_else(HttpError::not_serving)?;
     if server.cluster.is_none() {
         client.authorize(&[b"INFO"])?;
-        return Ok(json!({ "shards": server.thread_count }));
+        return Ok(json!({ "shards": server.thread_count, "source-link-down": server.replica.is_link_down() }));
     }
     let status = to_json(&client.call(&[b"CLUSTER", b"STATUS"])?);
     let has_leader = status["nodes"].as_array().into_iter().flatten().any(|node| node["does"] == "leads");

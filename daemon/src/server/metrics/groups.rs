@@ -9,9 +9,9 @@ use crate::connection::shared::Shared;
 /// Writes the data metrics of the groups that this node leads. Summed over all nodes, they describe
 /// the database, as those of a single group's leader do.
 pub fn write_engines(shared: &Shared, sums: &mut Sums, text: &mut Exposition) {
-    let Some(groups) = shared.cluster.as_ref().map(|cluster| cluster.groups()) else { return };
-    let leaders = shared.led_groups();
-    write_refusal(shared.stats.refuses_writes() && !leaders.is_empty(), text);
+    let Some(cluster) = &shared.cluster else { return };
+    let (groups, leaders) = (cluster.groups(), shared.led_groups());
+    write_refusal(shared.stats.refuses_writes() && !leaders.is_empty() || cluster.report().totals.leaderless > 0, text);
     backups::write(&groups.backup_stats(), text);
     let pages = leaders.into_iter().chain(groups.root.leader()).map(|leader| {
         let mut page = Exposition::default();

@@ -27,8 +27,7 @@ fn respond<B>(request: &Request<B>, metrics: impl Fn() -> Option<String>) -> Res
         (&Method::GET | &Method::HEAD, _) => (StatusCode::NOT_FOUND, "The metrics are at /metrics.\n".to_owned()),
         _ => (StatusCode::METHOD_NOT_ALLOWED, "Only GET and HEAD are supported.\n".to_owned()),
     };
-    Response::builder()
-        .status(status)
+    http::response_with(status)
         .header(CONTENT_TYPE, PROMETHEUS_TEXT)
         .header(CONTENT_LENGTH, body.len())
         .header(CONNECTION, "close")
@@ -83,6 +82,7 @@ mod tests {
         ] {
             let response = exchange(request, None);
             assert!(response.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{request}: {response}");
+            assert_eq!(response.contains("\r\nAllow: GET, HEAD\r\n"), status.starts_with("405"), "{response}");
         }
     }
 

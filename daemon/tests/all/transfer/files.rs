@@ -216,3 +216,66 @@ fn every_node_of_a_cluster_exports_but_only_to_a_user_of_all_keys() {
     ["ACL SETUSER app on nopass ~app:* +@all", "AUTH app x", "REPLCONF rdb-only 1"].iter().for_each(|it| client.ok(it));
     assert!(client.text("SYNC").starts_with("NOPERM"));
 }
+
+#[test]
+fn skipping_leaves_no_supported_key_with_an_outdated_value() {
+    let old = ["SET stays 1", "SET t old", "SELECT 3", "SET t old", "SELECT 0"];
+    // The commands, and the keys named `t` that remain in the databases 0 and 3.
+    let skipped: [(&[&str], [i64; 2]); 8] = [
+        (&["MOVE t 20"], [0, 1]),
+        (&["COPY t u DB 20"], [1, 1]),
+        (&["SWAPDB 3 20"], [1, 0]),
+        (&["MULTI", "SWAPDB 20 3", "DEL t", "EXEC"], [0, 0]),
+        (&["ARSET a 0 v", "RENAME a t"], [0, 1]),
+        (&["MULTI", "JSON.SET a $ 1", "RENAME a t", "EXEC"], [0, 1]),
+        (&["ARSET a 0 v", "COPY a t DB 3 REPLACE"], [1, 0]),
+        (&["CLUSTER SYNCSLOTS CONF ASM-TASK x", "RENAME t u", "RENAME u t", "RENAME t t"], [1, 1]),
+    ];
+    for (commands, remaining) in skipped {
+        let home = Home::new();
+        home.write("log", &aof(&[&old, commands].concat()));
+        home.expect(
+            "import log --skip-unsupported",
+            0,
+            &[&format!("imported {} keys", 1 + remaining[0] + remaining[1])],
+        );
+        let server = home.serve();
+        let mut client = server.client();
+        let first = client.integer("EXISTS t");
+        client.ok("SELECT 3");
+        assert_eq!([first, client.integer("EXISTS t")], remaining, "{commands:?}");
+    }
+    let stopping: [&[&str]; 5] = [
+        &["RENAMED-FLUSHALL"],
+        &["TRIMSLOTS RANGES 1 0 99"],
+        &["SELECT 20", "SET k v", "MOVE k 0"],
+        &["SELECT 20", "SET k v", "COPY k t DB 0 REPLACE"],
+        &["SELECT 20", "SET k v", "SWAPDB 20 21", "SWAPDB 0 21"],
+    ];
+    for commands in stopping {
+        let home = Home::new();
+        home.write("log", &aof(&[&old, commands].concat()));
+        home.expect("import log --skip-unsupported", 1, &["cannot be left out"]);
+    }
+}
+
+#[test]
+fn one_part_of_an_append_only_file_draws_a_warning() {
+    let home = Home::new();
+    home.write("a.manifest", b"file a.1.base.aof seq 1 type b\nfile a.1.incr.aof seq 1 type i\n");
+    home.write("a.1.base.aof", &aof(&["SET k v", "SET k w", "SET expired v PXAT 5000"]));
+    home.expect("import a.1.base.aof", 0, &["only one of the 2 parts", "imported 1 keys"]);
+}
+
+#[test]
+fn an_export_has_no_ephemeral_key() {
+    let home = Home::new();
+    let mut server = home.serve();
+    let mut client = server.client();
+    client.cmd("SESSION.OPEN TTL 600000");
+    ["KEY.PUT leader a", "KEY.PUT adopted a", "SET adopted b"]
+        .iter()
+        .for_each(|line| assert!(!client.cmd(line).is_error()));
+    server.kill();
+    home.expect("export out.rdb", 0, &["exported 1 keys", "no ephemeral keys, locks, queues"]);
+}

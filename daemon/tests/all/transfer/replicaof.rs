@@ -10,6 +10,7 @@ use corering_resp::Value;
 use super::{SERVERS, assert_contents, contents, fill, info, start_redis};
 use crate::common::client::{REPLY_TIMEOUT, encode};
 use crate::common::{Client, Server, corering, until};
+use crate::operations::{metrics_port, scrape};
 
 fn catch_up(replica: &mut Client, source: &mut Client) {
     until("the replica has caught up", || {
@@ -127,7 +128,7 @@ impl ScriptedSource {
 
 #[test]
 fn an_interrupted_transaction_runs_once_on_a_key_that_only_the_source_may_expire() {
-    let server = Server::standalone(&[]);
+    let server = Server::standalone(&["--metrics", "127.0.0.1:0"]);
     let mut replica = server.client();
     let source = ScriptedSource::followed_by(&mut replica);
     let open = [encode(&["MULTI"]), encode(&["INCR", "k"]), encode(&["PERSIST", "k"])].concat();
@@ -138,6 +139,11 @@ fn an_interrupted_transaction_runs_once_on_a_key_that_only_the_source_may_expire
     until("the transaction has run", || replica.text("GET k") == "2");
     link.write_all(&encode(&["JSON.SET", "j", "$", "1"])).unwrap();
     until("replication stops", || info(&mut replica, "master_link_error").contains("command JSON.SET"));
+    let page = scrape(metrics_port(&server));
+    assert!(page.contains("\ncorering_refuses_writes 1") && page.contains("\ncorering_source_link_down 1"), "{page}");
+    assert!(replica.text("REPLICAOF NO ONE").contains("later writes are missing"));
+    assert!(replica.text("INCR k").starts_with("READONLY"));
+    replica.ok("CONFIG SET replica-allow-incomplete yes");
     replica.ok("REPLICAOF NO ONE");
     assert_eq!(replica.integer("INCR k"), 3);
 }
@@ -202,4 +208,68 @@ fn a_prepared_transaction_prevents_following_and_delays_an_export() {
     assert!(exporter.text("SYNC").starts_with("TRYAGAIN"));
     assert_eq!(client.integer("TX.ROLLBACKPREPARED first"), 1);
     client.ok(&follow);
+}
+
+#[test]
+fn a_sentinel_finds_no_address_and_no_priority() {
+    let Some(redis) = start_redis(SERVERS[0], &[]) else { return };
+    let server = Server::standalone(&[]);
+    let (mut source, mut replica) = (redis.client(), server.client());
+    replica.ok(&format!("REPLICAOF 127.0.0.1 {}", redis.port));
+    catch_up(&mut replica, &mut source);
+    assert!(info(&mut source, "slave0").contains(",port=0,"), "{}", info(&mut source, "slave0"));
+    assert_eq!([info(&mut replica, "slave_priority"), info(&mut replica, "replica_announced")], ["0", "0"]);
+}
+
+#[test]
+fn the_rules_for_clients_do_not_apply_to_the_source() {
+    for variable in SERVERS {
+        let Some(redis) = start_redis(variable, &["--stream-node-max-entries", "2"]) else { continue };
+        let server = Server::standalone(&["--client-query-buffer-limit", "1mb", "--proto-max-bulk-len", "1mb"]);
+        let (mut source, mut replica) = (redis.client(), server.client());
+        replica.ok(&format!("REPLICAOF 127.0.0.1 {}", redis.port));
+        catch_up(&mut replica, &mut source);
+        (0..20).for_each(|_| _ = source.text("XADD s MAXLEN ~ 12 LIMIT 100 * limit 1"));
+        assert_eq!(source.integer("XTRIM s MAXLEN ~ 1 LIMIT 4"), 4);
+        source.integer("XTRIM s LIMIT 2 MINID ~ 99999999999999");
+        source.ok("MULTI");
+        (0..3).for_each(|_| _ = source.call(&["APPEND", "large", &"x".repeat(600_000)]));
+        source.cmd("EXEC");
+        catch_up(&mut replica, &mut source);
+        assert_contents(replica, &contents(source));
+    }
+}
+
+#[test]
+fn the_clock_of_the_source_is_read_again_after_a_failure() {
+    let Some(redis) = start_redis(SERVERS[1], &[]) else { return };
+    let server = Server::standalone(&[]);
+    let (mut source, mut replica) = (redis.client(), server.client());
+    replica.ok(&format!("REPLICAOF 127.0.0.1 {}", redis.port));
+    catch_up(&mut replica, &mut source);
+    until("the clock is read", || source.text("CLIENT LIST").contains("cmd=info"));
+    assert_eq!(source.integer("CLIENT KILL TYPE normal"), 1);
+    source.ok("SET k v EX 9000");
+    catch_up(&mut replica, &mut source);
+    until("the held clock advances", || replica.integer("PTTL k") < 9_000_000);
+}
+
+#[test]
+fn a_restore_until_a_time_before_replicaof_has_the_old_keys() {
+    let home = tempfile::tempdir().unwrap();
+    let [archive, backup, restored] =
+        ["archive", "backup", "restored"].map(|it| home.path().join(it).display().to_string());
+    let mut server = Server::standalone(&["--keep-log", &archive]);
+    let now_s = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    server.client().ok("SET mine 1");
+    assert!(corering(&["backup", server.dir().to_str().unwrap(), &backup]).status.success());
+    let moment = now_s() + 2;
+    until("the moment has passed", || now_s() > moment);
+    let source = ScriptedSource::followed_by(&mut server.client());
+    let _link = source.synchronize("-1", SNAPSHOT);
+    until("the snapshot is loaded", || info(&mut server.client(), "master_link_status") == "up");
+    assert!(server.stop().success());
+    let output = corering(&["restore", &backup, &restored, "--log", &archive, "--until", &moment.to_string()]);
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(Server::start_in(restored.as_ref(), &[]).client().text("GET mine"), "1");
 }

@@ -1,8 +1,11 @@
-//! Writes a snapshot of all databases as an RDB file.
+//! Writes a snapshot of all databases, without their ephemeral keys, as an RDB file.
 //!
 //! Guards: a collection is read in slices, and the output is passed on between them, so memory
-//! depends only on the largest string and on the consumer groups of one stream.
+//! depends only on the largest string, the consumer groups of one stream and the ephemeral keys.
 
+use std::collections::BTreeSet;
+
+use corering_engine::format::ephemeral::{EPHEMERALS, entry_key};
 use corering_engine::{Client, Collection, Direction, Keyspace, Kind, PagesOf, ScanRange, Snapshot, ValueRef};
 use corering_exec::config::DATABASES;
 use corering_exec::errors::{CommandError, CommandResult};
@@ -43,10 +46,18 @@ pub fn export(
 }
 
 fn for_each_key(client: &Client, snapshot: &Snapshot, mut f: impl FnMut(Key<'_>) -> CommandResult) -> CommandResult {
+    // Without its session, an ephemeral key would stay for ever.
+    let (mut owners, mut ephemeral) =
+        (block_on(client.scan_once(snapshot, ScanRange::all(EPHEMERALS)))?, BTreeSet::new());
+    while let Some((entry, _)) = owners.next_ref()? {
+        ephemeral.insert(entry.to_vec());
+    }
     for keyspace in (0..DATABASES).map(Keyspace) {
         let mut scan = block_on(client.scan_once(snapshot, ScanRange::all(keyspace)))?;
         while let Some((name, value)) = scan.next_ref()? {
-            f(Key { client, snapshot, keyspace, name, value })?;
+            if ephemeral.is_empty() || !ephemeral.contains(&entry_key(keyspace, name)) {
+                f(Key { client, snapshot, keyspace, name, value })?;
+            }
         }
     }
     Ok(())

@@ -73,8 +73,12 @@ function toDataGroup({ slots, leader, voters, table_bytes: bytes, state }, statu
     return { ranges: [slots.split("-").map(Number)], replicas, bytes, state, hasLeader: leader !== null };
 }
 
-function topology({ shards, status, groups: entries }) {
-    if (!status) return ring([{ ranges: [[0, SLOTS - 1]], replicas: [] }], "Single server", plural(shards, "shard"));
+function topology({ shards, status, groups: entries, "source-link-down": isSourceLost }) {
+    if (!status) {
+        const title = isSourceLost ? "Source lost" : "Single server";
+        const detail = isSourceLost ? "stale and read-only" : plural(shards, "shard");
+        return ring([{ ranges: [[0, SLOTS - 1]], replicas: [] }], title, detail);
+    }
     const groups = status.groups?.map((it) => toDataGroup(it, status)) ?? entries.map((it) => toGroup(it, status));
     const state = ({ node, behind }) => {
         if (status.unreachable.includes(node)) return badge("unreachable", "bad");
