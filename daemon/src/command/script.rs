@@ -188,7 +188,7 @@ impl PreparedScript {
             Err(failure) => return failure_result(failure),
         };
         let (selected, protocol) = (session.keyspace(), session.protocol());
-        let mut response = HostResponse::Continue;
+        let (mut response, mut last_error) = (HostResponse::Continue, None);
         let mut checks_space = self.when_full != WhenFull::Allow;
         scheduler.spanning.iter_mut().for_each(|spanning| spanning.options.allows_oom = !checks_space);
         let result = loop {
@@ -219,6 +219,9 @@ impl PreparedScript {
                     }
                 }
             };
+            if let HostResponse::Reply(Value::Error(text)) = &response {
+                last_error.replace(CommandError::bytes(text.clone())).inspect(|caught| session.count_error(caught));
+            }
             if let Err(reason) = scheduler.maybe_yield(session).await {
                 let location = format!(" script: {}, on @user_script:1.", self.sha.hex());
                 break AttemptResult::Failed(CommandError::text(format!("{reason}{location}")));
@@ -226,6 +229,12 @@ impl PreparedScript {
         };
         // Dropping the script ends it if it has not finished.
         drop(script);
+        // An error that the script has passed on is counted as its reply.
+        if let (AttemptResult::Done(reply), Some(error)) = (&result, last_error)
+            && !reply.strip_prefix(b"-").is_some_and(|reply| reply.starts_with(error.as_bytes()))
+        {
+            session.count_error(&error);
+        }
         scheduler.spanning.iter_mut().for_each(|spanning| spanning.options.allows_oom = false);
         session.select(selected);
         session.swap_protocol(protocol);

@@ -30,7 +30,7 @@ pub struct SaveStatus {
     /// Whether the last save of each kind failed.
     pub checkpoint_failed: bool,
     pub compaction_failed: bool,
-    /// The time of the last successful save, of either kind.
+    /// The time of the last successful save. With `save-to`, only a backup counts.
     pub last_unix_s: u64,
     /// The number of writes when that save started.
     pub writes: u64,
@@ -89,7 +89,11 @@ impl Saves {
             };
             let of_groups = |()| cluster.map_or(Ok(()), |cluster| save_groups(&*cluster, what, backup_dir.as_deref()));
             let result = result.map_err(|error| error.to_string()).and_then(of_groups);
-            saves.finish(what, result.is_ok().then_some(writes));
+            saves.finish(
+                what,
+                result.is_ok(),
+                (what == SaveKind::Checkpoint || backup_dir.is_none()).then_some(writes),
+            );
             if let Err(error) = &result {
                 tracing::error!(error.message = %error, ?what, "a save failed");
             }
@@ -97,21 +101,21 @@ impl Saves {
             let _ = done.send(result.map_err(|error| format!("ERR {error}")));
         });
         if let Err(error) = thread {
-            self.finish(what, None);
+            self.finish(what, false, None);
             tracing::error!(error.message = %error, "cannot start a thread for the save");
         }
         SaveStart::Started(SaveDone(receiver))
     }
 
-    /// `writes` is the number of writes that the save covers, or `None` if it failed.
-    fn finish(&self, what: SaveKind, writes: Option<u64>) {
+    /// `writes` is the number of writes that the save covers, or `None` if it does not count as the
+    /// last save.
+    fn finish(&self, what: SaveKind, ok: bool, writes: Option<u64>) {
         let mut status = self.0.lock();
-        let ok = writes.is_some();
         match what {
             SaveKind::Checkpoint => status.checkpoint_failed = !ok,
             SaveKind::Compaction => status.compaction_failed = !ok,
         }
-        if let Some(writes) = writes {
+        if let Some(writes) = writes.filter(|_| ok) {
             status.last_unix_s = unix_s();
             status.writes = writes;
         }

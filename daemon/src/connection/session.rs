@@ -486,7 +486,7 @@ impl Session {
         self.reply().error(error.as_bytes());
     }
 
-    pub(super) fn count_error(&self, error: &CommandError) {
+    pub fn count_error(&self, error: &CommandError) {
         if self.attempt.is_running && self.is_lost_by(error) {
             return;
         }

@@ -321,3 +321,17 @@ fn every_node_of_a_cluster_has_metrics_and_the_leader_reports_a_lost_node() {
         (0..3).any(|at| at != lost && has_metric(at, &silent) && has_metric(at, "cluster_spare_voters 0"))
     });
 }
+
+#[test]
+fn with_save_to_only_a_backup_is_the_last_save() {
+    let home = tempfile::tempdir().unwrap();
+    let server = Server::standalone(&["--save-to", home.path().to_str().unwrap(), "--metrics", "localhost:0"]);
+    let mut client = server.client();
+    let started = client.integer("LASTSAVE");
+    until("a second has passed", || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs().cast_signed() > started);
+    client.text("BGREWRITEAOF");
+    until("the compaction has ended", || client.text("INFO persistence").contains("aof_rewrite_in_progress:0"));
+    assert_eq!(client.integer("LASTSAVE"), started);
+    client.ok("SAVE");
+    assert!(client.integer("LASTSAVE") > started);
+}

@@ -442,3 +442,14 @@ fn a_script_does_not_overwrite_a_new_key_in_the_database_that_it_moves_or_copies
         assert_eq!(client.reply().unwrap(), Value::Integer(1 - created), "{command:?}");
     }
 }
+
+#[test]
+fn each_error_of_a_called_command_is_counted_once() {
+    let server = Server::standalone(&[]);
+    let mut client = server.client();
+    for script in ["redis.pcall('get') redis.pcall('get') return 1", "redis.call('get')", "return redis.pcall('get')"] {
+        client.call(&["EVAL", script, "0"]);
+    }
+    let stats = client.text("INFO errorstats");
+    assert!(stats.contains("errorstat_ERR:count=4\r"), "{stats}");
+}

@@ -243,6 +243,12 @@ async fn reply_exec(
     let mut receivers = Receivers::default();
     for (entry, request) in queued_commands(queue) {
         let result = is_in_atomic_op(entry).then(|| results.next()).flatten();
+        if is_skipped && matches!(entry.command.name, "saga.complete" | "mq.ack") {
+            let name = entry.command.name.to_ascii_uppercase();
+            tracing::warn!(
+                "SAGA.BARRIER replied 0 and skipped the {name} of its EXEC; queue {name} before the barrier"
+            );
+        }
         is_skipped |= result.as_ref().is_some_and(ExecResult::is_zero) && is_barrier(entry, request);
         let outcome = match result {
             None if is_skipped => Response::Null.write(&mut session.reply()),

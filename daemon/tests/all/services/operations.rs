@@ -80,3 +80,15 @@ fn a_backup_has_the_queues_sagas_and_barriers() {
         ),
     );
 }
+
+#[test]
+fn a_barrier_skips_only_the_commands_after_it_and_warns_of_a_skipped_acknowledgement() {
+    let server = Server::standalone(&[]);
+    let client = &mut server.client();
+    client.integer("MQ.SEND q x");
+    let ack = format!("MQ.ACK q {}", receive(client, "q"));
+    let barrier = "SAGA.BARRIER id COMPENSATE";
+    check(client, &format!("MULTI => OK\n{barrier} => QUEUED\n{ack} => QUEUED\nEXEC => [0 nil]"));
+    crate::common::until("it is logged", || server.log_text().contains("queue MQ.ACK before the barrier"));
+    check(client, &format!("MULTI => OK\n{ack} => QUEUED\n{barrier} => QUEUED\nEXEC => [* 0]\n{ack} => STALE *"));
+}
