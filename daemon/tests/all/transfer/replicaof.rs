@@ -273,3 +273,35 @@ fn a_restore_until_a_time_before_replicaof_has_the_old_keys() {
     assert!(output.status.success(), "{output:?}");
     assert_eq!(Server::start_in(restored.as_ref(), &[]).client().text("GET mine"), "1");
 }
+
+#[test]
+fn a_search_in_a_polygon_stores_what_it_stores_in_valkey() {
+    let Some(valkey) = start_redis(SERVERS[2], &[]) else { return };
+    let server = Server::standalone(&[]);
+    let (mut source, mut replica, mut random) = (valkey.client(), server.client(), fastrand::Rng::with_seed(1));
+    replica.ok(&format!("REPLICAOF 127.0.0.1 {}", valkey.port));
+    catch_up(&mut replica, &mut source);
+    let mut stored = 0;
+    for (round, (east, north, size)) in
+        [(13.0, 38.0, 0.01), (-70.0, -40.0, 5.0), (-60.0, -30.0, 100.0)].into_iter().enumerate()
+    {
+        let mut point = || format!("{} {}", east + size * random.f64(), north + size * random.f64());
+        source.integer(&format!(
+            "GEOADD points{round}{}",
+            String::from_iter((0..100).map(|at| format!(" {} m{at}", point())))
+        ));
+        for (at, options) in ["", "STOREDIST", "COUNT 3 DESC", "COUNT 3 ANY"].iter().cycle().take(12).enumerate() {
+            let polygon = Vec::from_iter((0..3 + at).map(|_| point())).join(" ");
+            let search =
+                format!("GEOSEARCHSTORE found{round}.{at} points{round} BYPOLYGON {} {polygon} {options}", 3 + at);
+            stored += source.integer(search.trim_end());
+        }
+    }
+    assert!(stored > 100, "{stored}");
+    catch_up(&mut replica, &mut source);
+    for options in ["2 1 1 2 2", "3 1 1 2 2 3", "x 1 1 2 2", "3 1 1 2 2 3 99", "3 1 1 2 2 3 1 FROMLONLAT 1 1"] {
+        let line = format!("GEOSEARCH points0 BYPOLYGON {options}");
+        assert_eq!(replica.cmd(&line), source.cmd(&line), "{line}");
+    }
+    assert_contents(replica, &contents(source));
+}

@@ -1,5 +1,5 @@
-//! Search areas: the geohash cells that cover a circle or a box, and the test of whether a point is
-//! inside.
+//! Search areas: the geohash cells that cover a circle, a box or a polygon, and the test of whether
+//! a point is inside.
 
 use super::hash::{Bounds, GeoCell, Point, STEPS_MAX};
 
@@ -7,13 +7,14 @@ use super::hash::{Bounds, GeoCell, Point, STEPS_MAX};
 const MERCATOR_MAX_M: f64 = 20_037_726.37;
 
 /// In metres.
-#[derive(Clone, Copy, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub enum Shape {
     Circle { radius: f64 },
     Box { width: f64, height: f64 },
+    Polygon(Vec<Point>),
 }
 
-#[derive(Clone, Copy, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct Area {
     pub centre: Point,
     pub shape: Shape,
@@ -29,19 +30,39 @@ impl Area {
                 let above = Point { latitude: self.centre.latitude, ..point };
                 point.distance(beside) <= width / 2.0 && point.distance(above) <= height / 2.0
             }
+            Shape::Polygon(ref vertices) => {
+                // A ray to the east crosses an odd number of edges.
+                let edges = vertices.iter().zip(vertices.iter().cycle().skip(vertices.len() - 1));
+                let crossed = edges.filter(|(a, b)| {
+                    let along = (b.longitude - a.longitude) * (point.latitude - a.latitude) / (b.latitude - a.latitude);
+                    (a.latitude > point.latitude) != (b.latitude > point.latitude)
+                        && point.longitude < along + a.longitude
+                });
+                crossed.count() % 2 == 1
+            }
         };
         is_within.then(|| self.centre.distance(point))
     }
 
     /// Returns cells that together cover the area, in the order in which Redis searches them.
     pub fn cells(&self) -> Vec<GeoCell> {
-        let (half_width, half_height, reach) = match self.shape {
-            Shape::Circle { radius } => (radius, radius, radius),
+        let (Bounds { longitude: (west, east), latitude: (south, north) }, reach) = match self.shape {
+            Shape::Circle { radius } => (Bounds::around(self.centre, radius, radius), radius),
             // Not `hypot`, which would make the packages need glibc 2.35.
-            Shape::Box { width, height } => (width / 2.0, height / 2.0, (width * width + height * height).sqrt() / 2.0),
+            Shape::Box { width, height } => {
+                (Bounds::around(self.centre, width / 2.0, height / 2.0), (width * width + height * height).sqrt() / 2.0)
+            }
+            Shape::Polygon(ref vertices) => {
+                let span = |of: fn(&Point) -> f64| {
+                    vertices.iter().map(of).fold((f64::MAX, f64::MIN), |(min, max), it| (min.min(it), max.max(it)))
+                };
+                let (x, y) = (span(|it| it.longitude), span(|it| it.latitude));
+                let corners = [(x.0, y.0), (x.0, y.1), (x.1, y.0), (x.1, y.1)];
+                let distances =
+                    corners.map(|(longitude, latitude)| self.centre.distance(Point { longitude, latitude }));
+                (Bounds { longitude: x, latitude: y }, distances.into_iter().fold(0.0, f64::max))
+            }
         };
-        let Bounds { longitude: (west, east), latitude: (south, north) } =
-            Bounds::around(self.centre, half_width, half_height);
         let mut steps = steps_for(reach, self.centre.latitude);
         let mut cell = GeoCell::containing(self.centre, steps);
         // If the centre is near an edge of its cell, the area may extend beyond the neighbouring
@@ -79,6 +100,17 @@ impl Area {
         }
         cells
     }
+}
+
+/// The mean of the points on the sphere, from which Valkey measures distances in a polygon.
+pub fn centroid(points: &[Point]) -> Point {
+    const RADIANS: f64 = std::f64::consts::PI / 180.0;
+    let sum = |of: fn(f64, f64) -> f64| {
+        points.iter().map(|it| of(it.longitude * RADIANS, it.latitude * RADIANS)).sum::<f64>()
+    };
+    let (x, y, z) =
+        (sum(|lon, lat| lat.cos() * lon.cos()), sum(|lon, lat| lat.cos() * lon.sin()), sum(|_, lat| lat.sin()));
+    Point { longitude: y.atan2(x) / RADIANS, latitude: z.atan2((x * x + y * y).sqrt()) / RADIANS }
 }
 
 /// Returns the geohash precision at which a cell and its neighbours cover everything within `reach`

@@ -78,6 +78,7 @@ pub const COMMANDS: &[Command] = &[
     row("geosearch", -7, "6.2.0", READ, Handler::Keys(search::geosearch))
         .usage("<key> (FROMMEMBER <member> | FROMLONLAT <longitude> <latitude>) (BYRADIUS <radius> M | KM | FT | MI | BYBOX <width> <height> M | KM | FT | MI) [ASC | DESC] [COUNT <count> [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]")
         .complexity(SEARCH)
+        .differs("As in Valkey, `BYPOLYGON <count> <longitude> <latitude> ...` may replace the centre and the shape, also in `GEOSEARCHSTORE`.")
         .summary("Returns the members within a circle or a box."),
     row("geosearchstore", -8, "6.2.0", WRITE, Handler::Keys(search::geosearchstore))
         .keys(&[KeySpec::one(1, STORE_ACCESS), KeySpec::one(2, READ_ACCESS)])

@@ -8,7 +8,7 @@ use corering_exec::operation::lift_engine_error;
 use corering_exec::work::{Work, WorkResult};
 use corering_resp::{OwnedRequest, Reply, Request, parse_float};
 
-use super::area::{Area, Shape};
+use super::area::{Area, Shape, centroid};
 use super::hash::Point;
 use super::{member_positions, parse_point, parse_unit, reply_distance, reply_point};
 use crate::args::integer;
@@ -78,6 +78,14 @@ fn parse_box(args: Request<'_>) -> Result<(Shape, f64), CommandError> {
     Ok((Shape::Box { width: width * unit, height: height * unit }, unit))
 }
 
+/// Parses the number of vertices, and the longitude and latitude of each.
+fn parse_polygon(args: Request<'_>) -> Result<Vec<Point>, CommandError> {
+    let count = integer(args.arg(0)).map_err(|_| CommandError::fixed("ERR invalid number of vertices"))?;
+    let count = usize::try_from(count).ok().filter(|count| (3..=(args.len() - 1) / 2).contains(count));
+    let count = count.ok_or(CommandError::fixed("ERR GEOSEARCH BYPOLYGON must have at least 3 vertices"))?;
+    (0..count).map(|at| parse_point(args.arg(1 + 2 * at), args.arg(2 + 2 * at))).collect()
+}
+
 impl Search {
     /// `found` is the sorted set. Without it, members are not resolved to positions, but everything
     /// else is parsed.
@@ -120,7 +128,7 @@ impl Search {
         };
         let is_search = matches!(command, GeoCommand::Search | GeoCommand::SearchStore);
         let is_box = |shape: &Option<(Shape, f64)>| matches!(shape, Some((Shape::Box { .. }, _)));
-        let (mut from_member, mut from_point) = (false, false);
+        let (mut from_member, mut from_point, mut by_polygon) = (false, false, false);
         while at < request.len() {
             let remaining = request.len() - at - 1;
             match request.arg(at).to_ascii_lowercase().as_slice() {
@@ -143,6 +151,15 @@ impl Search {
                     at += 1;
                 }
                 b"storedist" if command == GeoCommand::SearchStore => search.stores_distances = true,
+                b"frommember" | b"fromlonlat" | b"byradius" | b"bybox" if by_polygon => {
+                    return Err(CommandError::SYNTAX);
+                }
+                b"bypolygon" if is_search && remaining > 1 && centre.is_none() && shape.is_none() => {
+                    let vertices = parse_polygon(request.skip(at + 1))?;
+                    at += 1 + 2 * vertices.len();
+                    (centre, by_polygon) = (Some(Some(centroid(&vertices))), true);
+                    shape = Some((Shape::Polygon(vertices), 1.0));
+                }
                 b"frommember" if is_search && remaining > 0 && !from_point => {
                     centre = Some(member(at + 1)?);
                     from_member = true;
@@ -196,7 +213,7 @@ impl Search {
     }
 
     fn run(&self, found: &KeyView<'_>) -> Result<Vec<GeoMatch>, CommandError> {
-        let Some(area) = self.area.filter(|_| found.value.is_some()) else { return Ok(Vec::new()) };
+        let Some(area) = self.area.as_ref().filter(|_| found.value.is_some()) else { return Ok(Vec::new()) };
         let limit = self.count.filter(|_| self.any).unwrap_or(usize::MAX);
         let mut hits = Vec::new();
         found.with_collection(SORTED_SET, |zset| {
