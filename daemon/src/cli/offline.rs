@@ -18,6 +18,7 @@ use corering_groups::GroupId;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
+use crate::cli::args::path_arg;
 use crate::cli::encryption;
 use crate::cli::last_entry::LastEntry;
 use crate::cli::live;
@@ -42,6 +43,12 @@ pub fn check_command() -> Command {
             .about("Verify every byte of a closed database or a backup, and report any damage")
             .after_help("Nothing is written or repaired. The exit status is 0 if there is no damage, and 2 if there is; each location is listed."),
     )
+    .arg(
+        path_arg("config", "FILE", "Take the directory and its key from these settings, as `serve` does")
+            .long("config")
+            .conflicts_with_all(["dir", "encryption-key-file"]),
+    )
+    .mut_arg("dir", |dir| dir.required(false).required_unless_present("config"))
 }
 
 pub fn stat_command() -> Command {
@@ -60,9 +67,15 @@ fn dir(matches: &ArgMatches) -> Result<PathBuf, Failure> {
 }
 
 pub fn run_check(matches: &ArgMatches) -> Result<(), Failure> {
-    let dir = dir(matches)?;
+    let (dir, key) = if matches.contains_id("config") {
+        let settings = super::transfer::load_settings(matches)?;
+        directories::require("the directory", &settings.dir)?;
+        (settings.dir, settings.encryption_key)
+    } else {
+        (dir(matches)?, encryption::key(matches)?)
+    };
     let bar = progress_bar();
-    let result = check::check_with_key(&dir, encryption::key(matches)?.as_ref(), &mut |progress| {
+    let result = check::check_with_key(&dir, key.as_ref(), &mut |progress| {
         bar.set_position(progress.bytes_read);
         bar.set_message(relative_path(&progress.path, &dir));
     });

@@ -54,7 +54,7 @@ pub fn export_command() -> Command {
     with_settings(command, &["export-for"])
 }
 
-fn load_settings(matches: &ArgMatches) -> Result<Settings, Failure> {
+pub(super) fn load_settings(matches: &ArgMatches) -> Result<Settings, Failure> {
     let flags = SETTINGS
         .iter()
         .filter_map(|setting| Some((setting, matches.try_get_many::<String>(setting.name).ok()??.cloned().collect())));

@@ -91,7 +91,7 @@ pub fn serve(listener: TcpListener, handle: MetricsHandle) {
     }
     let scrape = move |stream| {
         let sources = handle.0.lock().clone();
-        http::serve_request(stream, || render(&sources))
+        http::serve_request(stream, || render(&sources), || is_ready(&sources))
     };
     if let Err(error) = super::http::accept_all(listener, "metrics", scrape) {
         tracing::warn!(error.message = %error, "cannot start the metrics thread; metrics are unavailable");
@@ -135,6 +135,14 @@ impl Exposition {
 
 const COUNTER: &str = "counter";
 const GAUGE: &str = "gauge";
+
+/// Whether a client would be served now.
+fn is_ready(sources: &MetricSources) -> bool {
+    let Some((node, _)) = &sources.node else {
+        return sources.server.upgrade().is_some_and(|it| !it.services.is_stopping() && !it.replica.is_incomplete());
+    };
+    node.upgrade().is_some_and(|node| node.report().nodes.iter().any(|it| it.role == NodeRole::Leader))
+}
 
 fn render(sources: &MetricSources) -> Option<String> {
     let mut text = Exposition::default();

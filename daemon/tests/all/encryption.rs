@@ -229,5 +229,8 @@ fn a_slip_in_naming_the_key_is_reported_before_the_start() {
     plain.client().ok("SAVE");
     assert!(server.stop().success());
     assert_eq!([&key, &other, ""].map(|key| check(&[], key).status.code()), [Some(0), Some(1), Some(1)]);
+    let config = text(&home.path().join("config.toml"));
+    std::fs::write(&config, format!("dir = {dir:?}\nencryption-key-file = {key:?}")).unwrap();
+    run(&["check", "--config", &config]);
     refuse(&["serve", "--check", "--dir", &dir, FLAG, &key, "--save-to", &backup], "only one of");
 }

@@ -335,3 +335,24 @@ fn with_save_to_only_a_backup_is_the_last_save() {
     client.ok("SAVE");
     assert!(client.integer("LASTSAVE") > started);
 }
+
+#[test]
+fn a_node_without_a_quorum_is_not_ready_and_reports_refused_writes() {
+    let is_ready = |server: &Server| {
+        let (mut stream, mut response) =
+            (TcpStream::connect(("127.0.0.1", metrics_port(server))).unwrap(), String::new());
+        stream.write_all(b"GET /ready HTTP/1.1\r\n\r\n").unwrap();
+        std::io::Read::read_to_string(&mut stream, &mut response).is_ok() && response.starts_with("HTTP/1.1 200")
+    };
+    const FLAGS: &[&str] =
+        &["--metrics", "127.0.0.1:0", "--segment-bytes", "1mb", "--groups-per-node", "1", "--failover", "3000"];
+    let standalone = Server::standalone(FLAGS);
+    until("the server is ready", || is_ready(&standalone));
+    let mut cluster = crate::common::cluster::Cluster::new(FLAGS);
+    crate::cluster_groups::grow(&cluster);
+    let node = cluster.nodes[0].take().unwrap();
+    let refuses = || scrape(metrics_port(&node)).contains("\ncorering_refuses_writes 1");
+    until("the node is ready", || is_ready(&node) && !refuses());
+    cluster.nodes.iter_mut().flatten().for_each(Server::kill);
+    until("the node reports the lost quorum", || !is_ready(&node) && refuses());
+}

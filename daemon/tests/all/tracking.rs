@@ -445,3 +445,18 @@ fn the_keys_of_a_closed_connection_leave_the_tracking_table() {
     server.client().ok("SET k new");
     await_invalidation(&mut staying);
 }
+
+#[test]
+fn a_client_that_enables_tracking_costs_no_other_an_invalidation() {
+    let server = Server::standalone(&[]);
+    let (mut reader, mut writer, mut other) = (reader_of_k(&server, "GET k"), server.client(), server.client());
+    for round in 0..100 {
+        // The write is not visible until it is on disk.
+        writer.send(&["SET", "k", &round.to_string()]).unwrap();
+        other.ok("CLIENT TRACKING on");
+        other.ok("CLIENT TRACKING off");
+        writer.reply().unwrap();
+        await_invalidation(&mut reader);
+        assert_eq!(reader.text("GET k"), round.to_string());
+    }
+}

@@ -14,15 +14,29 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// `metrics` returns the page, or `None` while there is nothing to report.
-pub fn serve_request(stream: TcpStream, metrics: impl Fn() -> Option<String>) -> io::Result<()> {
-    http::serve_request(&mut TimedStream::new(stream, REQUEST_TIMEOUT)?, &|request| respond(request, &metrics))
+pub fn serve_request(
+    stream: TcpStream,
+    metrics: impl Fn() -> Option<String>,
+    is_ready: impl Fn() -> bool,
+) -> io::Result<()> {
+    http::serve_request(&mut TimedStream::new(stream, REQUEST_TIMEOUT)?, &|request| {
+        respond(request, &metrics, &is_ready)
+    })
 }
 
-fn respond<B>(request: &Request<B>, metrics: impl Fn() -> Option<String>) -> Response<String> {
+fn respond<B>(
+    request: &Request<B>,
+    metrics: impl Fn() -> Option<String>,
+    is_ready: impl Fn() -> bool,
+) -> Response<String> {
     let (status, body) = match (request.method(), request.uri().path()) {
         (&Method::GET | &Method::HEAD, "/metrics") => match metrics() {
             Some(text) => (StatusCode::OK, text),
             None => (StatusCode::SERVICE_UNAVAILABLE, "The server is starting or stopping.\n".to_owned()),
+        },
+        (&Method::GET | &Method::HEAD, "/ready") => match is_ready() {
+            true => (StatusCode::OK, "The server is ready.\n".to_owned()),
+            false => (StatusCode::SERVICE_UNAVAILABLE, "The server has no data to serve, or no leader.\n".to_owned()),
         },
         (&Method::GET | &Method::HEAD, _) => (StatusCode::NOT_FOUND, "The metrics are at /metrics.\n".to_owned()),
         _ => (StatusCode::METHOD_NOT_ALLOWED, "Only GET and HEAD are supported.\n".to_owned()),
@@ -47,7 +61,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         client.write_all(request.as_bytes()).unwrap();
-        let _ = serve_request(listener.accept().unwrap().0, || page.map(str::to_owned));
+        let _ = serve_request(listener.accept().unwrap().0, || page.map(str::to_owned), || page.is_some());
         let mut response = Vec::new();
         // Unread input makes the server's close a reset.
         let _ = client.read_to_end(&mut response);
@@ -77,6 +91,7 @@ mod tests {
     fn other_requests_get_their_status() {
         for (request, status) in [
             ("GET /metrics HTTP/1.1\r\n\r\n", "503 Service Unavailable"),
+            ("GET /ready HTTP/1.1\r\n\r\n", "503 Service Unavailable"),
             ("GET / HTTP/1.1\r\n\r\n", "404 Not Found"),
             ("POST /metrics HTTP/1.1\r\nContent-Length: 10\r\n\r\n", "405 Method Not Allowed"),
         ] {
