@@ -91,7 +91,7 @@ pub fn serve(listener: TcpListener, handle: MetricsHandle) {
     }
     let scrape = move |stream| {
         let sources = handle.0.lock().clone();
-        http::serve_request(stream, || render(&sources))
+        http::serve_request(stream, || render(&sources), || is_ready(&sources))
     };
     if let Err(error) = super::http::accept_all(listener, "metrics", scrape) {
         tracing::warn!(error.message = %error, "cannot start the metrics thread; metrics are unavailable");
@@ -136,6 +136,14 @@ impl Exposition {
 const COUNTER: &str = "counter";
 const GAUGE: &str = "gauge";
 
+/// Whether a client would be served now.
+fn is_ready(sources: &MetricSources) -> bool {
+    let Some((node, _)) = &sources.node else {
+        return sources.server.upgrade().is_some_and(|it| !it.services.is_stopping() && !it.replica.is_incomplete());
+    };
+    node.upgrade().is_some_and(|node| node.report().nodes.iter().any(|it| it.role == NodeRole::Leader))
+}
+
 fn render(sources: &MetricSources) -> Option<String> {
     let mut text = Exposition::default();
     // A connection may still hold the state of a term that has ended.
@@ -152,7 +160,7 @@ fn render(sources: &MetricSources) -> Option<String> {
     } else if let Some(shared) = server {
         services::write(&shared.engine.client().ignoring_intents(), &mut text);
         write_process(&shared.services.settings().dir, &mut text);
-        write_refusal(shared.stats.refuses_writes(), &mut text);
+        write_refusal(shared.stats.refuses_writes() || shared.replica.stop_cause().is_some(), &mut text);
         write_engine(&shared.engine, &mut text);
         prepared::write(&shared.engine.client(), &mut text);
         caches::write(&shared.engine.client(), &mut text);
@@ -240,6 +248,14 @@ fn write_server(shared: &Shared, text: &mut Exposition) {
     text.single("corering_connected_clients", GAUGE, "Open client connections.", clients);
     let blocked = shared.blocked.load(Ordering::Relaxed);
     text.single("corering_blocked_clients", GAUGE, "Clients blocked on a lock or an element.", blocked);
+    text.single(
+        "corering_encrypted",
+        GAUGE,
+        "1 if the data is encrypted at rest.",
+        u8::from(settings.encryption_key.is_some()),
+    );
+    let help = "1 while the server follows a source with REPLICAOF and has no link to it, or replication has stopped.";
+    text.single("corering_source_link_down", GAUGE, help, u8::from(shared.replica.is_link_down()));
     let sum = shared.stats.total();
     for (name, help, value) in [
         ("corering_connections_total", "Connections accepted.", sum.connections),
@@ -321,7 +337,12 @@ fn write_process(dir: &Path, text: &mut Exposition) {
 
 fn write_refusal(refuses: bool, text: &mut Exposition) {
     let refuses = u8::from(refuses);
-    text.single("corering_refuses_writes", GAUGE, "1 while writes are rejected because the disk is full.", refuses);
+    text.single(
+        "corering_refuses_writes",
+        GAUGE,
+        "1 while writes are rejected: the disk is full, a group has no leader, or a move from Redis has stopped.",
+        refuses,
+    );
 }
 
 fn write_engine(engine: &Engine, text: &mut Exposition) {

@@ -69,6 +69,7 @@ pub struct SourceSettings {
     pub cert_file: Option<PathBuf>,
     pub key_file: Option<PathBuf>,
     pub skips_unsupported: bool,
+    pub allows_incomplete: bool,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -106,6 +107,7 @@ pub struct Settings {
     pub compression: Compression,
     pub skip_damaged_blocks: bool,
     pub encryption_key_file: Option<PathBuf>,
+    pub encryption_required: bool,
     /// Set by [`Settings::load_encryption_key`].
     pub encryption_key: Option<EncryptionKey>,
     /// Directory of the log archive, which also receives every commit.
@@ -221,6 +223,7 @@ impl Default for Settings {
             compression: engine.compression,
             skip_damaged_blocks: engine.skip_damaged_blocks,
             encryption_key_file: None,
+            encryption_required: false,
             encryption_key: None,
             keep_log: None,
             save_to: None,
