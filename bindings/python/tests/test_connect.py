@@ -103,6 +103,15 @@ def test_calls_need_the_permissions_of_their_commands(server: Server) -> None:
             db.stats()
 
 
+def test_a_rule_allows_a_call_as_it_allows_the_command(server: Server) -> None:
+    server.command("ACL", "SETUSER", "app", "on", ">pw", "%W~k", "~own", "+@all", "-select", "+select|1")
+    with corering.connect(server.url, user="app", password="pw") as db:
+        assert db.get(b"own", keyspace=1) is None and db.type(b"k") is None
+        for call in lambda: db.get(b"own", keyspace=2), lambda: db.get(b"k"), lambda: db.type(b"other"):
+            with pytest.raises(corering.DeniedError):
+                call()
+
+
 def test_tls_verifies_both_sides(tmp_path: Path) -> None:
     def certificate(name: str) -> tuple[Path, Path]:
         files = tmp_path / f"{name}.crt", tmp_path / f"{name}.key"

@@ -21,6 +21,8 @@ use crate::{Error, Result};
 pub enum Access {
     /// The call concerns no key.
     Keyless,
+    /// Either right to the key will do, as for `TYPE`.
+    Any,
     Reads,
     Writes,
     Both,
@@ -33,6 +35,7 @@ pub struct Need<'a> {
     /// The name of a command of the daemon.
     pub command: &'static str,
     pub access: Access,
+    /// For `select`, its argument.
     pub key: &'a [u8],
     /// The call concerns all keys that begin with `key`.
     pub is_prefix: bool,
@@ -69,7 +72,7 @@ impl Session {
         if self.host.kind() != HostKind::Follower {
             self.confirm_keyspace(&self.client, keyspace)?;
         }
-        self.may("select")
+        self.may_use("select", Keyless, keyspace.0.to_string().as_bytes())
     }
 
     /// A collection is returned in its stored form, which only `DUMP` gives to a Redis client.
@@ -153,10 +156,17 @@ impl Session {
         Ok(())
     }
 
-    fn admit_read(&self, command: &'static str, source: Source, keyspace: Keyspace, key: &[u8]) -> Result<()> {
+    fn admit_read(
+        &self,
+        command: &'static str,
+        access: Access,
+        source: Source,
+        keyspace: Keyspace,
+        key: &[u8],
+    ) -> Result<()> {
         match source {
-            Source::Latest => self.admit_key(command, Reads, keyspace, key),
-            _ => self.admit_keyspace(keyspace, source).and_then(|()| self.may_use(command, Reads, key)),
+            Source::Latest => self.admit_key(command, access, keyspace, key),
+            _ => self.admit_keyspace(keyspace, source).and_then(|()| self.may_use(command, access, key)),
         }
     }
 
@@ -268,11 +278,11 @@ impl Session {
     /// Checks a call, except for the writes of a batch or load, which are checked as they are decoded.
     pub fn admit(&self, request: &Request<'_>) -> Result<()> {
         match request {
-            Request::Get { source, keyspace, key } => self.admit_read("get", *source, *keyspace, key),
+            Request::Get { source, keyspace, key } => self.admit_read("get", Reads, *source, *keyspace, key),
             Request::MultiGet { source, keyspace, keys } => {
-                keys.iter().try_for_each(|key| self.admit_read("get", *source, *keyspace, key))
+                keys.iter().try_for_each(|key| self.admit_read("get", Reads, *source, *keyspace, key))
             }
-            Request::KindOf { source, keyspace, key } => self.admit_read("type", *source, *keyspace, key),
+            Request::KindOf { source, keyspace, key } => self.admit_read("type", Any, *source, *keyspace, key),
             Request::OwnerOf { keyspace, key } => self.admit_key("key.session", Reads, *keyspace, key),
             Request::Cursor { source, options } | Request::Count { source, options, .. } => {
                 self.admit_range(*source, &options.range)

@@ -205,15 +205,16 @@ impl Host for Caller {
         }
         let permission = match need.access {
             Access::Keyless => None,
+            Access::Any => Some(KeyPermission::default()),
             Access::Reads => Some(KeyPermission::READ),
             Access::Writes => Some(KeyPermission::WRITE),
             Access::Both => Some(KeyPermission::BOTH),
         };
         let requirement = if need.is_prefix { KeyRequirement::prefix } else { KeyRequirement::key };
         let key = permission.map(|permission| requirement(1, need.key, permission));
+        let first_arg = (need.command == "select").then_some(need.key);
         let check = |command| {
-            self.user
-                .check_permission(login.catalog(), &StandingRequest { command, first_arg: None, key, channel: None })
+            self.user.check_permission(login.catalog(), &StandingRequest { command, first_arg, key, channel: None })
         };
         command().ok_or(PermissionError::Command).and_then(check).map_err(|refused| self.deny(need, refused))
     }

@@ -259,3 +259,15 @@ fn nodes_that_are_stopped_together_exit_with_zero() {
         (0..NODES).for_each(|at| cluster.start(at, &[]));
     }
 }
+
+#[test]
+fn a_failover_is_announced_under_the_name_that_a_client_asked_for() {
+    let mut cluster = Cluster::new(&[]);
+    let leader = cluster.leader();
+    let mut client = Client::connect(cluster.port((leader + 1) % NODES));
+    assert!(!client.cmd("SENTINEL GET-MASTER-ADDR-BY-NAME asked").is_error());
+    client.cmd("SUBSCRIBE +switch-master");
+    cluster.stop(leader);
+    let Value::Array(message) = client.reply().unwrap() else { panic!("no message") };
+    assert!(matches!(&message[2], Value::Bulk(text) if text.starts_with(b"asked ")), "{message:?}");
+}

@@ -21,7 +21,7 @@ pub async fn announce(thread: Rc<NodeThread>) {
             if let Some(former) = known.replace(current.clone()).filter(|former| *former != current) {
                 // The other nodes notify their own clients.
                 let is_own = |client: &ClientInfo| !client.has(ClientFlags::FORWARDED);
-                for name in &shared.services.settings().sentinel_master_names {
+                for name in shared.master_names.with_configured(&shared.services.settings().sentinel_master_names) {
                     let message = format!("{name} {former} {current}");
                     shared.pubsub.publish_to(is_own, Audience::All, b"+switch-master", message.as_bytes(), |_, _| {});
                 }
