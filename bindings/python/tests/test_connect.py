@@ -306,3 +306,29 @@ def test_a_follower_serves_reads_below_the_strong_level(tmp_path: Path) -> None:
         for db in (strong, fresh):
             with corering.deadline(0.2), pytest.raises(corering.DisconnectedError):
                 db.get(b"n")
+
+
+@pytest.mark.parametrize("has_callback", [False, True])
+def test_a_lost_connection_does_not_replace_the_outcome_of_a_load(server: Server, has_callback: bool) -> None:
+    def restart() -> None:
+        server.kill()
+        server.start()
+
+    with corering.connect(server.url) as db:
+        with db.load(progress=repr if has_callback else None) as load:
+            load.put(b"key", b"value")
+            load.commit()
+            restart()
+            assert load.progress.phase == "committed"
+        assert (load.progress.phase, load.progress.entries, load.progress.bytes, db[b"key"]) == ("committed", 1, 8, b"value")
+        with pytest.raises(ZeroDivisionError), db.load() as load:
+            restart()
+            raise ZeroDivisionError
+        with pytest.raises(corering.DisconnectedError, match="timed out"), db.load() as load:
+            server.freeze()
+            try:
+                with corering.deadline(1):
+                    load.commit()
+            finally:
+                restart()
+        assert load.progress.phase == "failed"

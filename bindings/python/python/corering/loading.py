@@ -12,7 +12,7 @@ import datetime
 import time
 from array import array
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import TracebackType
 from typing import TYPE_CHECKING, Callable, Optional
 
@@ -93,17 +93,24 @@ class LoadBase:
         self._chunk = Chunk(0)
         #: The status and the message for further puts, once the load has ended.
         self._ended: Optional[tuple[int, str]] = None
+        #: The progress as far as this object knows it without asking.
+        self._known = LoadProgress("receiving", 0, 0, 0, 0)
         #: The progress at `close`.
         self._final: Optional[LoadProgress] = None
 
     @property
     def progress(self) -> LoadProgress:
-        """The progress so far. Any thread may read it, also during and after the commit."""
+        """The progress so far. Any thread may read it, also during and after the commit. Once the
+        connection is lost, it counts what was sent, and stays `"committing"` if the outcome is unknown.
+        """
         raw = ffi.new("corering_load_stats *")
         raw.struct_size = ffi.sizeof("corering_load_stats")
         status = lib.corering_load_progress(self._load, raw)
         if self._final is not None:
             return self._final
+        if status < 0 and self._database._remote:
+            # This error says nothing about the commit, and must not replace its outcome.
+            return self._known
         check(status)
         return LoadProgress(_PHASES.get(raw.phase, "other"), raw.entries, raw.bytes, raw.written_bytes, raw.merged_bytes)
 
@@ -159,7 +166,9 @@ class LoadBase:
         for index, expiry in chunk.expiries.items():
             expiries[index] = expiry
         options = write_options(None, None, None, chunk.keyspace)
-        self._database._check(lib.crpy_load_put(self._load, b"".join(chunk.cells), lens, expiries, count, options))
+        data = b"".join(chunk.cells)
+        self._database._check(lib.crpy_load_put(self._load, data, lens, expiries, count, options))
+        self._known = replace(self._known, entries=self._known.entries + count, bytes=self._known.bytes + len(data))
 
     @contextlib.contextmanager
     def _failing(self) -> Iterator[None]:
@@ -171,6 +180,8 @@ class LoadBase:
             if self.version is None:
                 status = cause.status if isinstance(cause, Error) else lib.CORERING_ERROR_CLOSED
                 self._ended = (status, f"the load has failed: {str(cause) or type(cause).__name__}")
+                if not lib.corering_status_may_have_committed(status):
+                    self._known = replace(self._known, phase="failed")
             raise
 
     @contextlib.contextmanager
@@ -181,7 +192,9 @@ class LoadBase:
 
     def _commit(self) -> int:
         version = ffi.new("uint64_t *")
+        self._known = replace(self._known, phase="committing")
         self._database._check(lib.corering_load_commit(self._load, version))
+        self._known = replace(self._known, phase="committed")
         self.version = int(version[0])
         return self.version
 
