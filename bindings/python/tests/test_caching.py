@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import collections
+import contextlib
+import dataclasses
+import datetime
 import inspect
 import itertools
 import json
 import threading
 from pathlib import Path
-from typing import Any
+from typing import Any, Callable
 
 import corering
 import pytest
 from corering import aio
+from django.utils.datastructures import MultiValueDict
 
 
 def test_a_limit_evicts_or_refuses(db: corering.Database) -> None:
@@ -144,3 +149,68 @@ def test_a_memoized_coroutine_works_in_any_loop(db: corering.Database) -> None:
     for _ in range(2):
         asyncio.run(main())
     assert calls == [7, 7] and inspect.iscoroutinefunction(Users.find)
+
+
+async def pop_in_asyncio(db: corering.Database) -> None:
+    async with aio.AsyncDatabase(db) as adb:
+        await adb.pop(b"k", None)
+
+
+DELETES: dict[str, Callable[[corering.Database], object]] = {
+    "delete": lambda db: db.delete(b"k"),
+    "pop": lambda db: db.pop(b"k", None),
+    "pop in asyncio": lambda db: asyncio.run(pop_in_asyncio(db)),
+    "clear": lambda db: db.clear(),
+    "delete_range": lambda db: db.delete_range(b"k"),
+    "batch": lambda db: db.batch().delete(b"k").commit(),
+    "transaction": lambda db: db.transact(lambda tx: tx.delete(b"k")),
+}
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+def test_a_delete_that_finds_nothing_refuses_the_refill(db: corering.Database, is_watched: bool) -> None:
+    cache = db.cache(0)
+    with db.watch(b"other") if is_watched else contextlib.nullcontext():
+        for name, delete in DELETES.items():
+            token = cache.lookup(b"k").token
+            delete(db)
+            assert not cache.fill(b"k", token, b"old"), name
+
+
+def test_memoize_sees_what_a_subclass_hides(db: corering.Database) -> None:
+    class Rounded(float):
+        def __str__(self) -> str:
+            return f"{self:.0f}"
+
+    class Head(list[int]):
+        def __iter__(self) -> Any:
+            return iter(self[:1])
+
+    class Slotted(str):
+        __slots__ = ("unit",)
+
+    @dataclasses.dataclass
+    class Point:
+        x: int
+
+    def with_unit(kind: Any, *arguments: object, unit: object) -> object:
+        value = kind(*arguments)
+        value.unit = unit
+        return value
+
+    pairs: list[tuple[object, object]] = [
+        (MultiValueDict({"id": [1, 9]}), MultiValueDict({"id": [2, 9]})),
+        (Rounded(1.1), Rounded(1.2)),
+        (Head([1, 2]), Head([1, 3])),
+        (with_unit(Slotted, unit="m"), with_unit(Slotted, unit="s")),
+    ]
+    plain: Any
+    for plain in (1, 1.0, "", b"", (), [], set(), {}, collections.OrderedDict(), datetime.timedelta(), Point(1)):
+        kind, arguments = type("Subclass", (type(plain),), {}), (1,) if isinstance(plain, Point) else ()
+        pairs.append((with_unit(kind, *arguments, unit="m"), with_unit(kind, *arguments, unit="s")))
+    key = db.cache(1).memoize(name="f")(lambda value: None).cache_key
+    for one, other in pairs:
+        assert key(one) != key(other), type(one).__mro__
+    assert key(MultiValueDict({"id": [1, 9]})) == key(pairs[0][0])
+    with pytest.raises(TypeError, match="key=function"):
+        key(with_unit(Slotted, unit=object()))

@@ -155,3 +155,44 @@ def test_both_barriers_agree_on_every_sequence(db: corering.Database) -> None:
             barrier.enter(connection, "id", "action")
         connection.execute("BEGIN")
         assert barrier.enter(connection, "id", "action")
+
+
+def generator(_: object) -> Any:
+    yield
+
+
+async def async_generator(_: object) -> Any:
+    yield
+
+
+@pytest.mark.parametrize("function", [generator, async_generator])
+def test_a_generator_function_is_refused_as_a_callback(db: corering.Database, function: Any) -> None:
+    for phase in ("action", "compensate", "confirm"):
+        handlers: dict[str, Any] = {"action": None, "compensate": None, "confirm": None, phase: function}
+        with pytest.raises(TypeError, match="generator function"):
+            db.saga("s", tcc=True).step("a", **handlers)
+    for decorate in (db.transact, db.transactional):
+        with pytest.raises(TypeError, match="generator function"):
+            decorate(function)
+
+
+def test_a_compensation_that_has_not_run_parks_its_run(db: corering.Database) -> None:
+    def fail(_: Task) -> None:
+        raise corering.PermanentFailure
+
+    async def forgets_to_await(_: Task) -> object:
+        return asyncio.sleep(0)
+
+    async def main() -> None:
+        async with aio.AsyncDatabase(db) as adb:
+            handlers: list[Callable[[Task], object]] = [lambda task: generator(task), lambda task: async_generator(task), forgets_to_await]
+            for number, handler in enumerate(handlers):
+                saga = adb.saga(f"async {number}", park_after=1).step("a", fail, compensate=handler)
+                await saga.start(id="1")
+                assert await saga.work_one() and await saga.work_one()
+                assert (await saga.wait("1", timeout=0)).state == "parked"
+
+    saga = db.saga("blocking", park_after=1).step("a", fail, compensate=lambda task: generator(task))
+    saga.start(id="1")
+    assert saga.work_one() and saga.work_one() and saga.wait("1", timeout=0).state == "parked"
+    asyncio.run(main())

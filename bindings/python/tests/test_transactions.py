@@ -427,3 +427,34 @@ def test_after_a_kill_each_transaction_is_atomic_and_matches_its_fate(tmp_path: 
                 parts: list[Any] = [db.get_value(b"part%d-%s" % (part, name)) for part in range(4)]
                 assert (name not in done) or commit is not None, "an acknowledged commit is missing"
                 assert [part and (part.data, part.version) for part in parts] == [commit and (id, commit)] * 4
+
+
+def test_an_attempt_that_loses_its_key_after_its_timeout_is_not_retried(db: corering.Database) -> None:
+    attempts = []
+
+    def take_the_key(tx: object) -> None:
+        attempts.append(tx)
+        assert len(attempts) == 1
+        time.sleep(1.1)
+        db.transact(lambda other: other.get_for_update(b"k"))
+
+    def blocking(tx: corering.Transaction) -> None:
+        tx.get_for_update(b"k")
+        take_the_key(tx)
+        tx.put(b"k", b"late")
+
+    async def awaiting(tx: AsyncTransaction) -> None:
+        await tx.get_for_update(b"k")
+        take_the_key(tx)
+        tx.put(b"k", b"late")
+
+    async def main() -> None:
+        async with AsyncDatabase(db) as adb:
+            await adb.transact(awaiting, timeout=1)
+
+    with pytest.raises(corering.TransactionTooOldError):
+        db.transact(blocking, timeout=1)
+    attempts.clear()
+    with pytest.raises(corering.TransactionTooOldError):
+        asyncio.run(main())
+    assert b"k" not in db

@@ -64,7 +64,7 @@ from .tasks import AsyncLock as AsyncLock
 from .tasks import AsyncTransaction as AsyncTransaction
 from .tasks import AsyncWatch as AsyncWatch
 from .tasks import OpeningSession, RemoteTransaction
-from .transactions import How, is_lost_race, pause
+from .transactions import How, pause
 from .updates import resolve
 
 if TYPE_CHECKING:
@@ -351,10 +351,12 @@ class AsyncDatabase(Completions):
                 tx.delete(key, keyspace=keyspace)
             return found
 
-        found = await self.transact(take)
-        if found is None and default is RAISES:
-            raise KeyError(key)
-        return default if found is None else found
+        while (found := await self.transact(take)) is None:
+            if await self.delete_if(key, Condition.absent(), keyspace=keyspace):
+                if default is RAISES:
+                    raise KeyError(key)
+                return default
+        return found
 
     async def popitem(self, *, keyspace: KeyspaceLike = 0) -> Entry:
         """Like `Database.popitem`, in another thread."""
@@ -468,7 +470,7 @@ class AsyncDatabase(Completions):
                     outcome = await f(tx)
                 return outcome
             except Error as error:
-                if tx._committed or not is_lost_race(error):
+                if not tx._may_retry(error):
                     raise
             backoff = functools.partial(pause, self._db._db, again, attempt)
             await asyncio.sleep(await self._in_thread(backoff) if self._db._remote else backoff())

@@ -355,10 +355,13 @@ class Database(Reader):
                 tx.delete(key, keyspace=keyspace)
             return found
 
-        found = self.transact(take)
-        if found is None and default is RAISES:
-            raise KeyError(key)
-        return default if found is None else found
+        while (found := self.transact(take)) is None:
+            # A delete that finds nothing writes nothing, but refuses the key's pending refills.
+            if self.delete_if(key, Condition.absent(), keyspace=keyspace):
+                if default is RAISES:
+                    raise KeyError(key)
+                return default
+        return found
 
     def popitem(self, *, keyspace: KeyspaceLike = 0) -> Entry:
         """Atomically removes the entry with the smallest key and returns it. Raises `KeyError` if
@@ -397,6 +400,8 @@ class Database(Reader):
         if not (self._home.watches or self._keeps_history):
             self.delete_range(b"", keyspace=keyspace)
             return
+        # Before the scan, which then sees every refill that was not refused.
+        self.cache(keyspace).revoke_refills()
         with self.scan(keyspace=keyspace, keys_only=True) as entries:
             while chunk := list(itertools.islice(entries, 256)):
                 with self.batch() as batch:

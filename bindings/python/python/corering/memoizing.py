@@ -45,28 +45,56 @@ class Serializer(Protocol):
     def loads(self, data: bytes, /) -> Any: ...
 
 
-def _content(value: Any) -> bytes:
-    if isinstance(value, enum.Enum):
-        return _encode(value.value)
+#: The types of plain data, each before its base classes.
+_PLAIN: tuple[type, ...] = (
+    *(type(None), str, int, bytes, bytearray, float, complex, decimal.Decimal, uuid.UUID, pathlib.PurePath),
+    *(datetime.datetime, datetime.time, datetime.date, datetime.timedelta, tuple, list, set, frozenset, OrderedDict, dict),
+)
+
+
+def _plain_content(value: Any, kind: Any) -> bytes:
+    """The content as the methods of `kind` show it: the value's class, or one of its bases."""
     if isinstance(value, (bytes, bytearray)):
-        return bytes(value)
+        return bytes(memoryview(value))
     if isinstance(value, str):
-        return value.encode("utf-8", "surrogatepass")
+        return str.encode(value, "utf-8", "surrogatepass")
     if isinstance(value, int):
         return b"%x" % value
     if isinstance(value, (datetime.datetime, datetime.time)):
-        return _encode((value.isoformat(), value.fold, getattr(value.tzinfo, "key", None)))
-    if value is None or isinstance(
-        value, (float, complex, decimal.Decimal, uuid.UUID, pathlib.PurePath, datetime.date, datetime.timedelta)
-    ):
-        return _content(str(value))
-    if isinstance(value, (tuple, list, OrderedDict)):
-        return b"".join(map(_encode, value.items() if isinstance(value, dict) else value))
-    if isinstance(value, (set, frozenset, dict)):
-        return b"".join(sorted(map(_encode, value.items() if isinstance(value, dict) else value)))
-    if dataclasses.is_dataclass(type(value)):
-        return _encode({field.name: getattr(value, field.name) for field in dataclasses.fields(value)})
-    raise TypeError(f"an argument of type {type(value).__name__} has no stable cache key; pass key=function to memoize")
+        return _encode((kind.isoformat(value), value.fold, getattr(value.tzinfo, "key", None)))
+    if isinstance(value, (tuple, list, set, frozenset, dict)):
+        parts = map(_encode, kind.items(value) if isinstance(value, dict) else kind.__iter__(value))
+        return b"".join(parts if isinstance(value, (tuple, list, OrderedDict)) else sorted(parts))
+    # These define no `__str__` of their own, or one that calls a method of the subclass.
+    show = kind.__repr__ if kind in (float, complex) else kind.isoformat if kind is datetime.date else kind.__str__
+    return _content(show(value))
+
+
+def _added_attributes(value: object, base: type) -> dict[str, Any]:
+    """The attributes of an instance of a subclass of `base`, except for the slots of `base`."""
+    attributes = dict(getattr(value, "__dict__", {}))
+    for kind in type(value).__mro__:
+        # The subclasses within pathlib keep only caches in their slots.
+        if kind not in base.__mro__ and (base is not pathlib.PurePath or kind.__module__ != base.__module__):
+            slots = (name for name, member in vars(kind).items() if inspect.ismemberdescriptor(member))
+            attributes.update({name: getattr(value, name) for name in slots if hasattr(value, name)})
+    return attributes
+
+
+def _content(value: Any) -> bytes:
+    kind = type(value)
+    if isinstance(value, enum.Enum):
+        return _encode(value.value)
+    if kind in _PLAIN:
+        return _plain_content(value, kind)
+    if base := next((base for base in _PLAIN if isinstance(value, base)), None):
+        # A subclass may show only a part of its data, as Django's `QueryDict` does, or add to it.
+        shown, stored, added = _plain_content(value, kind), _plain_content(value, base), _added_attributes(value, base)
+        return _encode((shown, stored, added)) if added or shown != stored else shown
+    if dataclasses.is_dataclass(kind):
+        added = {} if "__dataclass_fields__" in vars(kind) else _added_attributes(value, object)
+        return _encode({**added, **{field.name: getattr(value, field.name) for field in dataclasses.fields(value)}})
+    raise TypeError(f"an argument of type {kind.__name__} has no stable cache key; pass key=function to memoize")
 
 
 def _encode(value: object) -> bytes:

@@ -38,7 +38,7 @@ from .keyspaces import encode_name
 from .messages import logger
 from .saga_types import PermanentFailure, Run, SagaStats, Started, Task
 from .settings import RAISES, Buffer, DurabilityLike, Span, as_value, wait_ms
-from .working import awaited, finished, repeat, repeat_async
+from .working import awaited, finished, refuse_generator, refuse_pending, repeat, repeat_async
 
 if TYPE_CHECKING:
     from .database import Database
@@ -128,6 +128,7 @@ class _Saga(Service):
         for phase in phases if given else ():
             if not callable(given.get(phase)) and (phase != "confirm" or self._is_tcc):
                 raise TypeError(f"the step {name!r} needs {phase}=function, or None if there is nothing to do")
+            refuse_generator(given.get(phase))
             if isinstance(self, Saga) and inspect.iscoroutinefunction(given.get(phase)):
                 raise TypeError(f"the step {name!r} has an async function, which needs the database of corering.aio")
         limits = {"timeout_ms": optional_ms(timeout, "timeout"), "max_attempts": _attempts(max_attempts, "max_attempts")}
@@ -224,8 +225,11 @@ class _Saga(Service):
         return self._handlers[task.step, task.phase](task)
 
     def _succeeded(self, task: Task, result: Any) -> Call[None]:
+        if task.phase != "action":
+            refuse_pending(result)
+            return self._complete(task)
         try:
-            return self._complete(task, result if task.phase == "action" and result is not None else b"")
+            return self._complete(task, b"" if result is None else result)
         except TypeError:
             return self._failed(task, TypeError(f"an action returns bytes or None, not {type(result).__name__}"), permanent=True)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import inspect
+import math
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, TypeVar, Uni
 
 from ._native import ffi, lib
 from .calls import Name, optional_ms
-from .errors import Error, check
+from .errors import ConflictError, Error, TransactionTooOldError, check
 from .home import Home
 from .keyspaces import encode_name
 from .locks import Session
@@ -42,6 +43,7 @@ from .settings import (
     write_options,
 )
 from .updates import Deferred, Updates, buffering_function, resolve, take_results
+from .working import refuse_generator
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -49,6 +51,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _ISOLATIONS = {"strict": lib.CORERING_ISOLATION_STRICT, "snapshot": lib.CORERING_ISOLATION_SNAPSHOT}
+#: What the library uses for a `timeout_ms` of 0.
+_DEFAULT_TIMEOUT_MS = 60_000
 
 
 @dataclass(frozen=True)
@@ -105,11 +109,14 @@ class TransactionBase(Updates):
         self._updates: list[Deferred[Any]] = []
         self._open = True
         self._committed = False
+        self._deadline = math.inf
         self._begin(how, again)
 
     def _begin(self, how: How, again: int) -> None:
         out = ffi.new("corering_tx **")
-        check(lib.corering_tx_begin(self._db, how.options(again), out))
+        options = how.options(again)
+        check(lib.corering_tx_begin(self._db, options, out))
+        self._deadline = time.monotonic() + (options.timeout_ms or _DEFAULT_TIMEOUT_MS) / 1000
         self._tx = ffi.gc(out[0], lib.corering_tx_free)
         if how.guard is not None:
             self.guard(how.guard)
@@ -278,6 +285,20 @@ class TransactionBase(Updates):
         except Error as error:
             self._committed = before or error.may_have_committed
             raise
+
+    def _may_retry(self, error: Error) -> bool:
+        """Whether nothing was done because of contention. A full disk is retryable too, but not
+        immediately.
+
+        Raises if the attempt has outlasted its timeout. Its key locks have then ended, so every
+        retry could lose them to another transaction again.
+        """
+        if self._committed:
+            return False
+        if isinstance(error, ConflictError) and time.monotonic() > self._deadline:
+            message = "the transaction had a conflict, and is not retried because it has exceeded its timeout"
+            raise TransactionTooOldError(message, lib.CORERING_ERROR_TRANSACTION_TOO_OLD) from error
+        return error.status in (lib.CORERING_ERROR_CONFLICT, lib.CORERING_ERROR_BUSY)
 
     def _prepare(self, name: Name) -> None:
         # Whatever fails, the end of the block must not commit in one phase.
@@ -453,14 +474,8 @@ def pause(db: Any, again: int, attempt: int) -> float:
     return float(nanoseconds[0]) / 1e9
 
 
-def is_lost_race(error: Error) -> bool:
-    """Whether nothing was done because of contention. A full disk is retryable too, but not
-    immediately.
-    """
-    return error.status in (lib.CORERING_ERROR_CONFLICT, lib.CORERING_ERROR_BUSY)
-
-
 def refuse_coroutine(f: Any) -> None:
+    refuse_generator(f)
     if inspect.iscoroutinefunction(f):
         name = getattr(f, "__qualname__", repr(f))
         raise TypeError(f"{name} is an async function, which only the database of corering.aio can run in a transaction")
@@ -483,7 +498,7 @@ def transact(home: Home, f: Callable[[Transaction], T], how: How, keeps: Any) ->
                     raise TypeError(f"{answer!r} was returned: run async functions with the database of corering.aio")
             return answer
         except Error as error:
-            if tx._committed or not is_lost_race(error):
+            if not tx._may_retry(error):
                 raise
         time.sleep(pause(home.db, again, attempt))
         attempt += 1

@@ -6,10 +6,12 @@ import asyncio
 import inspect
 import time
 from collections.abc import Awaitable
-from typing import Any, Callable
+from typing import Any, Callable, TypeVar
 
 from .errors import ClosedError, Error, OutcomeUnknownError
 from .messages import logger
+
+T = TypeVar("T")
 
 _RETRY_SECONDS = 1.0
 
@@ -54,6 +56,21 @@ def finished(result: Any) -> Any:
             result.close()
         raise TypeError(f"{result!r} was returned: run async functions with the database of corering.aio")
     return result
+
+
+def refuse_generator(function: Any) -> None:
+    """Refuses a callback whose body would not run when it is called."""
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(f"{function!r} is a generator function, so a call would not run its body")
+
+
+def refuse_pending(result: T) -> T:
+    """Like `finished`, for a callback that is called only for its effects."""
+    if inspect.iscoroutine(result):
+        result.close()
+    elif not inspect.isgenerator(result) and not inspect.isasyncgen(result):
+        return result
+    raise TypeError(f"{result!r} was returned, and has not run")
 
 
 async def awaited(result: Any) -> Any:
