@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 from collections.abc import AsyncIterator, Awaitable
-from typing import Any, Callable
+from typing import Callable
 
 import corering
 import pytest
@@ -20,15 +20,14 @@ def run(db: corering.Database, test: Callable[[aio.AsyncDatabase], Awaitable[Non
     asyncio.run(main())
 
 
-class NoThreads(concurrent.futures.ThreadPoolExecutor):
-    def submit(self, *args: Any, **kwargs: Any) -> Any:
-        raise AssertionError("a call left the event loop's thread")
+def no_thread(*_: object) -> None:
+    raise AssertionError("a call left the event loop's thread")
 
 
 @pytest.mark.backends("directory")
-def test_writes_sessions_and_releases_use_the_queue(db: corering.Database) -> None:
+def test_writes_sessions_and_releases_use_the_queue(db: corering.Database, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(adb: aio.AsyncDatabase) -> None:
-        asyncio.get_running_loop().set_default_executor(NoThreads())
+        monkeypatch.setattr(concurrent.futures.ThreadPoolExecutor, "submit", no_thread)
         session = await adb.session(label="worker", ttl=600)
         assert [(info.id, info.label, info.ttl) for info in db.sessions()] == [(session.id, b"worker", 600)]
         async with adb.lock("l", session=session) as lock:

@@ -2,7 +2,7 @@
 
 Writes are submitted to the queue, the event loop polls its descriptor, and completions resolve
 futures. Reads need no other thread and wait for no write, so they run directly in the event loop's
-thread; those of a connected or shared database run in another thread.
+thread; those of a connected or shared database run in another thread (threads.py).
 """
 
 from __future__ import annotations
@@ -64,6 +64,7 @@ from .tasks import AsyncLock as AsyncLock
 from .tasks import AsyncTransaction as AsyncTransaction
 from .tasks import AsyncWatch as AsyncWatch
 from .tasks import OpeningSession, RemoteTransaction
+from .threads import in_new_thread
 from .transactions import How, pause
 from .updates import resolve
 
@@ -88,6 +89,7 @@ class AsyncDatabase(Completions):
         self._owns = owns
         self._transaction_class = RemoteTransaction if db._remote else AsyncTransaction
         self._watches: weakref.WeakSet[AsyncWatch] = weakref.WeakSet()
+        self._shutdown: Optional[asyncio.Task[None]] = None
 
     @property
     def database(self) -> Database:
@@ -115,44 +117,44 @@ class AsyncDatabase(Completions):
     async def get(self, key: BytesLike, default: Any = None, *, keyspace: KeyspaceLike = 0) -> Any:
         """Returns the value of a key, or `default`. Sees every acknowledged write."""
         if self._db._remote:
-            return await self._in_thread(lambda: self._db.get(key, default, keyspace=keyspace))
+            return await self._read(lambda: self._db.get(key, default, keyspace=keyspace))
         return self._db.get(key, default, keyspace=keyspace)
 
     async def get_value(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[Value]:
         """The value of a key with its version and expiry, or None."""
         if self._db._remote:
-            return await self._in_thread(lambda: self._db.get_value(key, keyspace=keyspace))
+            return await self._read(lambda: self._db.get_value(key, keyspace=keyspace))
         return self._db.get_value(key, keyspace=keyspace)
 
     async def get_buffer(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[memoryview]:
         """Like `Database.get_buffer`."""
         if self._db._remote:
-            return await self._in_thread(lambda: self._db.get_buffer(key, keyspace=keyspace))
+            return await self._read(lambda: self._db.get_buffer(key, keyspace=keyspace))
         return self._db.get_buffer(key, keyspace=keyspace)
 
     async def exists(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> bool:
         """Whether there is such a key."""
         if self._db._remote:
-            return await self._in_thread(lambda: self._db.exists(key, keyspace=keyspace))
+            return await self._read(lambda: self._db.exists(key, keyspace=keyspace))
         return self._db.exists(key, keyspace=keyspace)
 
     async def type(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[str]:
         """Like `Database.type`."""
         if self._db._remote:
-            return await self._in_thread(lambda: self._db.type(key, keyspace=keyspace))
+            return await self._read(lambda: self._db.type(key, keyspace=keyspace))
         return self._db.type(key, keyspace=keyspace)
 
     async def multi_get(self, keys: list[BytesLike], *, keyspace: KeyspaceLike = 0) -> list[Optional[bytes]]:
         """Returns the values of many keys, in their order; None for a missing key."""
         if self._db._remote:
-            return await self._in_thread(lambda: self._db.multi_get(keys, keyspace=keyspace))
+            return await self._read(lambda: self._db.multi_get(keys, keyspace=keyspace))
         return self._db.multi_get(keys, keyspace=keyspace)
 
     async def snapshot(self) -> Snapshot:
         """Takes a snapshot of the whole database, in another thread because it may wait for a
         write.
         """
-        return await self._loop.run_in_executor(None, self._db.snapshot)
+        return await self._threads.read(self._db.snapshot)
 
     @overload
     def scan(self, prefix: Optional[BytesLike] = None, *, full: Literal[False] = False, **range_: Any) -> AsyncScan: ...
@@ -167,11 +169,11 @@ class AsyncDatabase(Completions):
 
     async def count(self, prefix: Optional[BytesLike] = None, *, keyspace: KeyspaceLike = 0, **range_: Unpack[Selection]) -> int:
         """Like `Database.count`, in another thread."""
-        return await self._in_thread(lambda: self._db.count(prefix, keyspace=keyspace, **range_))
+        return await self._read(lambda: self._db.count(prefix, keyspace=keyspace, **range_))
 
     async def estimate(self, prefix: Optional[BytesLike] = None, *, keyspace: KeyspaceLike = 0, **bounds: Unpack[Bounds]) -> Estimate:
         """Like `Database.estimate`, in another thread."""
-        return await self._in_thread(lambda: self._db.estimate(prefix, keyspace=keyspace, **bounds))
+        return await self._read(lambda: self._db.estimate(prefix, keyspace=keyspace, **bounds))
 
     def keys(self, prefix: Optional[BytesLike] = None, *, keyspace: KeyspaceLike = 0, **range_: Unpack[Selection]) -> AsyncIterator[bytes]:
         """Like `Database.keys`, for `async for`."""
@@ -342,13 +344,11 @@ class AsyncDatabase(Completions):
     async def pop(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
     async def pop(self, key: BytesLike, default: Any = RAISES, *, keyspace: KeyspaceLike = 0) -> Any:
         """Like `Database.pop`."""
-        if self._db._remote:
-            return await self._in_thread(lambda: self._db.pop(key, default, keyspace=keyspace))
 
         async def take(tx: AsyncTransaction) -> Optional[bytes]:
             found = await tx.get_for_update(key, keyspace=keyspace)
             if found is not None:
-                tx.delete(key, keyspace=keyspace)
+                await tx._call(lambda: tx.delete(key, keyspace=keyspace))
             return found
 
         while (found := await self.transact(take)) is None:
@@ -397,11 +397,15 @@ class AsyncDatabase(Completions):
 
     async def sync(self) -> None:
         """Makes all previously acknowledged writes durable."""
-        await self._run(Operation(lib.CORERING_OP_SYNC, b""), None)
+        if self._db._remote:
+            # With several groups, submitting a sync blocks until the earlier writes are done.
+            await self._in_thread(self._db.sync)
+        else:
+            await self._run(Operation(lib.CORERING_OP_SYNC, b""), None)
 
     async def backup(self, dest: Union[str, os.PathLike[str]]) -> None:
         """Like `Database.backup`, in another thread."""
-        await self._loop.run_in_executor(None, self._db.backup, dest)
+        await self._threads.run(lambda: self._db.backup(dest))
 
     async def checkpoint(self) -> None:
         """Like `Database.checkpoint`, in another thread."""
@@ -413,12 +417,12 @@ class AsyncDatabase(Completions):
 
     async def stats(self, shard: Optional[int] = None) -> Stats:
         """Like `Database.stats`, in another thread."""
-        return await self._in_thread(lambda: self._db.stats(shard))
+        return await self._read(lambda: self._db.stats(shard))
 
     async def report(self) -> str:
         """Returns the recovery report of the open."""
         if self._db._remote:
-            return await self._in_thread(self._db.report)
+            return await self._read(self._db.report)
         return self._db.report()
 
     async def log_messages(self) -> None:
@@ -444,7 +448,7 @@ class AsyncDatabase(Completions):
 
     async def keyspaces(self) -> list[str]:
         """Like `Database.keyspaces`, in another thread."""
-        return await self._in_thread(self._db.keyspaces)
+        return await self._read(self._db.keyspaces)
 
     async def drop_keyspace(self, name: Union[str, BytesLike]) -> bool:
         """Like `Database.drop_keyspace`, in another thread."""
@@ -473,7 +477,7 @@ class AsyncDatabase(Completions):
                 if not tx._may_retry(error):
                     raise
             backoff = functools.partial(pause, self._db._db, again, attempt)
-            await asyncio.sleep(await self._in_thread(backoff) if self._db._remote else backoff())
+            await asyncio.sleep(await self._read(backoff) if self._db._remote else backoff())
             attempt += 1
 
     def transactional(
@@ -489,11 +493,11 @@ class AsyncDatabase(Completions):
 
     async def fate(self, id: bytes) -> Optional[int]:
         """Like `Database.fate`."""
-        return await self._loop.run_in_executor(None, self._db.fate, id)
+        return await self._threads.run(lambda: self._db.fate(id))
 
     async def prepared(self) -> list[PreparedTransaction]:
         """Like `Database.prepared`."""
-        return await self._in_thread(self._db.prepared)
+        return await self._read(self._db.prepared)
 
     async def commit_prepared(self, name: Name) -> int:
         """Like `Database.commit_prepared`."""
@@ -532,7 +536,7 @@ class AsyncDatabase(Completions):
     async def sessions(self) -> list[SessionInfo]:
         """Lists the live sessions."""
         if self._db._remote:
-            return await self._in_thread(self._db.sessions)
+            return await self._read(self._db.sessions)
         return self._db.sessions()
 
     async def kill_session(self, id: int) -> None:
@@ -543,15 +547,15 @@ class AsyncDatabase(Completions):
 
     async def key_session(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[int]:
         """Like `Database.key_session`, in another thread."""
-        return await self._in_thread(lambda: self._db.key_session(key, keyspace=keyspace))
+        return await self._read(lambda: self._db.key_session(key, keyspace=keyspace))
 
     async def lock_info(self, name: Union[str, BytesLike]) -> list[LockPart]:
         """Like `Database.lock_info`, in another thread."""
-        return await self._in_thread(lambda: self._db.lock_info(name))
+        return await self._read(lambda: self._db.lock_info(name))
 
     async def locks(self) -> list[LockEntry]:
         """Like `Database.locks`, in another thread."""
-        return await self._in_thread(self._db.locks)
+        return await self._read(self._db.locks)
 
     def lock(self, name: Union[str, BytesLike], *, session: Optional[Session] = None, **how: Any) -> AsyncLock:
         """Like `Database.lock`, for `async with db.lock(name) as lock:`.
@@ -618,7 +622,7 @@ class AsyncDatabase(Completions):
             if self._db.closed:
                 raise
             # Only the queue is closed. The session lives on, and must not keep the lock.
-            await self._loop.run_in_executor(None, session._release_grant, name, hold.token)
+            await self._clean_up(lambda: session._release_grant(name, hold.token))
 
     async def next_loss(self, session: Session) -> Loss:
         """Like `Session.next_loss`, but waits without a thread: `await db.next_loss(lock.session)`.
@@ -626,7 +630,7 @@ class AsyncDatabase(Completions):
         """
         while True:
             take = functools.partial(session.next_loss, timeout=0)
-            loss = await self._in_thread(take) if self._db._remote else take()
+            loss = await self._read(take) if self._db._remote else take()
             if loss is not None:
                 return loss
             key = session._key
@@ -640,7 +644,7 @@ class AsyncDatabase(Completions):
 
     async def queues(self) -> list[str]:
         """Like `Database.queues`, in another thread."""
-        return await self._in_thread(self._db.queues)
+        return await self._read(self._db.queues)
 
     def saga(self, name: Name, **options: Unpack[SagaOptions]) -> AsyncSaga:
         """Like `Database.saga`."""
@@ -648,7 +652,7 @@ class AsyncDatabase(Completions):
 
     async def sagas(self) -> list[str]:
         """Like `Database.sagas`, in another thread."""
-        return await self._in_thread(self._db.sagas)
+        return await self._read(self._db.sagas)
 
     def cache(self, keyspace: KeyspaceLike, *, durability: Optional[DurabilityLike] = None) -> AsyncCache:
         """Like `Database.cache`."""
@@ -666,11 +670,21 @@ class AsyncDatabase(Completions):
         """Waits for the writes in flight, then closes the queue. Also closes the database if
         `corering.aio.open` opened it. Tasks that wait for a lock, a loss, a key or a change get a
         `ClosedError` at once.
+
+        If the task is cancelled, closing goes on, and a second call waits for its end.
         """
-        if not self._closing:
+        if self._shutdown is None or self._shutdown.cancelled():
             self._closing = True
-            for watch in list(self._watches):
-                watch.close()
+            self._shutdown = asyncio.ensure_future(self._close())
+        if not self._shutdown.done():
+            await asyncio.shield(self._shutdown)
+
+    async def _close(self) -> None:
+        """Can be repeated, because the end of `asyncio.run` cancels it."""
+        for watch in list(self._watches):
+            watch.close()
+        # Another loop cannot wait for these futures.
+        if asyncio.get_running_loop() is self._loop:
             for at in list(self._waits):
                 # Its completion is ignored if it still arrives.
                 waiting = self._open.pop(at, None)
@@ -680,9 +694,9 @@ class AsyncDatabase(Completions):
                 await self._cancel(at)
             if self._open:
                 await asyncio.wait(set(self._open.values()))
-            self._end()
-            if self._owns:
-                await self._loop.run_in_executor(None, self._db.close)
+        self._end()
+        if self._owns:
+            await in_new_thread(self._db.close)
 
     async def __aenter__(self) -> AsyncDatabase:
         return self
@@ -711,8 +725,7 @@ def open(path: Union[str, os.PathLike[str]], *, capacity: int = 1024, **options:
     """
 
     async def begin() -> AsyncDatabase:
-        loop = asyncio.get_running_loop()
-        db = await loop.run_in_executor(None, lambda: open_database(path, **options))
+        db = await in_new_thread(lambda: open_database(path, **options))
         return AsyncDatabase(db, capacity=capacity, owns=True)
 
     return Opening(begin)
@@ -722,21 +735,21 @@ def connect(url: str, *, capacity: int = 1024, **options: Any) -> Opening:
     """Like `open`, for a server or a cluster, with the options of `corering.connect`."""
 
     async def begin() -> AsyncDatabase:
-        return AsyncDatabase(await asyncio.to_thread(connecting.connect, url, **options), capacity=capacity, owns=True)
+        return AsyncDatabase(await in_new_thread(lambda: connecting.connect(url, **options)), capacity=capacity, owns=True)
 
     return Opening(begin)
 
 
 async def check(path: Union[str, os.PathLike[str]]) -> Report:
     """Like `corering.check`, in another thread."""
-    return await asyncio.to_thread(maintenance.check, path)
+    return await in_new_thread(lambda: maintenance.check(path))
 
 
 async def salvage(path: Union[str, os.PathLike[str]], new_path: Union[str, os.PathLike[str]]) -> Report:
     """Like `corering.salvage`, in another thread."""
-    return await asyncio.to_thread(maintenance.salvage, path, new_path)
+    return await in_new_thread(lambda: maintenance.salvage(path, new_path))
 
 
 async def destroy(path: Union[str, os.PathLike[str]]) -> Optional[Report]:
     """Like `corering.destroy`, in another thread."""
-    return await asyncio.to_thread(maintenance.destroy, path)
+    return await in_new_thread(lambda: maintenance.destroy(path))

@@ -13,6 +13,7 @@ from .settings import Buffer, BytesLike, Entries, KeyspaceLike, Span
 
 if TYPE_CHECKING:
     from .aio import AsyncDatabase
+    from .database import Database
 
 
 class AsyncLoad(LoadBase):
@@ -30,6 +31,15 @@ class AsyncLoad(LoadBase):
         self._async_db = db
         #: Keeps the chunks of concurrent tasks in order.
         self._sending = asyncio.Lock()
+
+    @staticmethod
+    def _begins_at_once(db: Database) -> bool:
+        """A connected or shared database needs a round trip, which the first chunk makes."""
+        return not db._remote
+
+    async def _report(self) -> None:
+        if self._callback is not None:
+            self._callback(await self._async_db._threads.run(lambda: self.progress) if self._database._remote else self.progress)
 
     async def put(
         self,
@@ -60,7 +70,7 @@ class AsyncLoad(LoadBase):
             async with self._sending:
                 self._check_open()
                 await self._async_db._in_thread(lambda: self._send(chunk))
-        self._report()
+        await self._report()
 
     async def commit(self) -> int:
         """Like `Load.commit`."""
@@ -71,19 +81,19 @@ class AsyncLoad(LoadBase):
         while self._chunk.cells or self._sending.locked():
             await self._flush(self._take_chunk())
         with self._committing():
-            commit = self._async_db._loop.run_in_executor(None, self._commit)
+            commit = self._async_db._threads.run(self._commit)
             try:
                 while (await asyncio.wait([commit], timeout=PROGRESS_SECONDS))[1]:
-                    self._report()
+                    await self._report()
             finally:
                 await asyncio.wait([commit])
             version = commit.result()
-        self._report()
+        await self._report()
         return version
 
     async def close(self) -> None:
         """Like `Load.close`."""
-        await asyncio.shield(self._async_db._loop.run_in_executor(None, self._close))
+        await self._async_db._clean_up(self._close)
 
     async def __aenter__(self) -> AsyncLoad:
         return self

@@ -24,25 +24,31 @@ class AsyncScan(Starting[Scan[E]]):
     __module__ = "corering.aio"
 
     def __init__(self, db: AsyncDatabase, make: Callable[[], Scan[E]]) -> None:
-        self._loop = db._loop
+        #: Starts a call in another thread.
+        self._start: Callable[[Callable[[], Any]], asyncio.Future[Any]] = db._threads.read
         self._make: Callable[[], Scan[E]] = make
         super().__init__(self._scan)
 
     async def _scan(self) -> Scan[E]:
-        return await self._loop.run_in_executor(None, self._make)
+        scan: Scan[E] = await self._start(self._make)
+        return scan
 
     async def __aiter__(self) -> AsyncIterator[E]:
-        with await self._scan() as scan:
-            while await self._loop.run_in_executor(None, scan._fill):
+        scan = await self._scan()
+        cursor = AsyncCursor(scan, self._start)
+        try:
+            while await cursor._in_thread(scan._fill):
                 for entry in scan._ready:
                     yield entry
+        finally:
+            cursor._close()
 
     async def __aenter__(self) -> AsyncCursor[E]:
-        self._cursor: AsyncCursor[E] = AsyncCursor(await self._scan())
+        self._cursor: AsyncCursor[E] = AsyncCursor(await self._scan(), self._start)
         return self._cursor
 
     async def __aexit__(self, *_: object) -> None:
-        await self._cursor._close()
+        self._cursor._close()
 
 
 class AsyncCursor(AsyncIterator[E]):
@@ -52,8 +58,9 @@ class AsyncCursor(AsyncIterator[E]):
 
     __module__ = "corering.aio"
 
-    def __init__(self, scan: Scan[E]) -> None:
+    def __init__(self, scan: Scan[E], start: Callable[[Callable[[], Any]], asyncio.Future[Any]]) -> None:
         self._scan: Scan[E] = scan
+        self._start = start
         #: The last call in another thread, which outlives a cancelled task.
         self._running: Optional[asyncio.Future[Any]] = None
 
@@ -89,11 +96,13 @@ class AsyncCursor(AsyncIterator[E]):
 
     async def _in_thread(self, call: Callable[[], T]) -> T:
         await self._settle()
-        self._running = running = asyncio.get_running_loop().run_in_executor(None, call)
-        return await asyncio.shield(running)
+        self._running = running = self._start(call)
+        result: T = await asyncio.shield(running)
+        return result
 
-    async def _close(self) -> None:
-        try:
-            await self._settle()
-        finally:
+    def _close(self) -> None:
+        """Closes the scan once no call is running, because closing would wait for that call."""
+        if self._running is None or self._running.done():
             self._scan.close()
+        else:
+            self._running.add_done_callback(lambda _: self._scan.close())

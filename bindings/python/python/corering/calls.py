@@ -36,7 +36,7 @@ S = TypeVar("S", bound="Service")
 #: A name or an id. Text is encoded as UTF-8.
 Name = Union[str, BytesLike]
 
-_BUSY_PAUSE_SECONDS = 0.01
+BUSY_PAUSE_SECONDS = 0.01
 
 
 class Array(NamedTuple):
@@ -159,7 +159,7 @@ async def run_async(queue: Completions, call: Call[T]) -> T:
             # The queue's capacity does not limit waits, so a burst of them can fill a shard's inbox.
             if time.monotonic() >= deadline:
                 raise
-        await asyncio.sleep(_BUSY_PAUSE_SECONDS)
+        await asyncio.sleep(BUSY_PAUSE_SECONDS)
 
 
 async def _run_once(queue: Completions, call: Call[T]) -> T:
@@ -193,7 +193,7 @@ async def give_back_async(queue: Completions, calls: Iterable[Call[Any]]) -> Non
                 await run_async(queue, call)
             except ClosedError:
                 # The database may outlive its completion queue.
-                await asyncio.to_thread(run, queue._db, call)
+                await queue._clean_up(functools.partial(run, queue._db, call))
 
 
 def list_names(db: Database, service: str, kind: int, field: str) -> list[str]:

@@ -5,18 +5,24 @@ from __future__ import annotations
 import asyncio
 import collections
 import os
+from collections.abc import Awaitable
 from typing import Any, Callable, Optional, TypeVar
 
 from ._native import ffi, lib
+from .calls import BUSY_PAUSE_SECONDS
 from .database import Database
-from .errors import ClosedError, check, last_error
+from .errors import BusyError, ClosedError, check, last_error
 from .locks import Session
 from .operations import Operation, Result, result
 from .settings import DurabilityLike, Guards, write_options
+from .threads import Threads
 
 T = TypeVar("T")
 
 _REAP_BATCH = 256
+
+#: Makes a blocking call in another thread, and finishes it even if the task is cancelled.
+Runner = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
 class Completions:
@@ -26,6 +32,7 @@ class Completions:
         self._db = db
         self._loop = asyncio.get_running_loop()
         self._capacity = capacity
+        self._threads = Threads()
         queue = ffi.new("corering_queue **")
         check(lib.corering_queue_new(db._db, capacity, queue))
         self._queue: Any = queue[0]
@@ -72,6 +79,7 @@ class Completions:
             self._closed = True
             self._loop.remove_reader(self._fd)
             self._stop_messages()
+            self._threads.stop()
             for waiting in self._waiting:
                 if not waiting.done():
                     waiting.set_result(None)
@@ -87,7 +95,23 @@ class Completions:
     async def _in_thread(self, call: Callable[[], T]) -> T:
         if self._closing:
             raise closed_error()
-        return await self._loop.run_in_executor(None, call)
+        return await self._threads.run(call)
+
+    async def _read(self, call: Callable[[], T]) -> T:
+        """Like `_in_thread`, for a call that `Threads.read` may take."""
+        if self._closing:
+            raise closed_error()
+        return await self._threads.read(call)
+
+    async def _clean_up(self, call: Callable[[], T]) -> T:
+        """Like `_in_thread`, but also after `close`, and to its end even if the task is cancelled."""
+        return await asyncio.shield(self._threads.run(call))
+
+    def _check_usable(self) -> None:
+        if self._closing:
+            raise closed_error()
+        if asyncio.get_running_loop() is not self._loop:
+            raise RuntimeError("the database belongs to another event loop; use AsyncDatabase(db.database) in this one")
 
     async def _run(
         self,
@@ -118,14 +142,40 @@ class Completions:
             raise done.error
         return done
 
+    async def _submit_from(self, runner: Runner, send: Callable[[int], int], *, is_wait: bool) -> Result:
+        """Like `_submit` or `_await`, for a submission that may block. Only the submission takes a thread."""
+        self._check_usable()
+        at, self._next = self._next, self._next + 1
+        # First, because the completion may be reaped before the runner returns.
+        self._open[at] = outcome = self._loop.create_future()
+        if is_wait:
+            self._waits.add(at)
+        try:
+            while True:
+                try:
+                    await runner(lambda: check(send(at)))
+                    break
+                except BusyError:
+                    await asyncio.sleep(BUSY_PAUSE_SECONDS)
+                    self._check_usable()
+            done: Result = await outcome
+        finally:
+            self._waits.discard(at)
+            self._open.pop(at, None)
+            if not outcome.cancel() and not outcome.cancelled():
+                # Marks the error of `close` as retrieved.
+                outcome.exception()
+        if done.error is not None:
+            raise done.error
+        return done
+
     async def _begin(self, send: Callable[[int], int]) -> tuple[int, asyncio.Future[Result]]:
         """Submits a request once the queue has a free slot. Returns its tag and the future of its
         completion.
         """
         try:
             while True:
-                if self._closing:
-                    raise closed_error()
+                self._check_usable()
                 at = self._next
                 status = send(at)
                 if status >= 0:

@@ -14,7 +14,7 @@ from array import array
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from types import TracebackType
-from typing import TYPE_CHECKING, Callable, Optional
+from typing import TYPE_CHECKING, Any, Callable, Optional
 
 from ._native import ffi, lib
 from .errors import Error, check, error
@@ -85,11 +85,8 @@ class LoadBase:
 
     def __init__(self, db: Database, is_sorted: bool, progress: Optional[Callable[[LoadProgress], object]]) -> None:
         self._database, self._callback = db, progress
-        options, out = ffi.new("corering_load_options *"), ffi.new("corering_load **")
-        check(lib.corering_load_options_init(options, ffi.sizeof("corering_load_options")))
-        options.flags = lib.CORERING_LOAD_SORTED if is_sorted else 0
-        check(lib.corering_load_begin(db._db, options, out))
-        self._load = ffi.gc(out[0], lib.corering_load_free)
+        self._is_sorted = is_sorted
+        self._load: Any = None
         self._chunk = Chunk(0)
         #: The status and the message for further puts, once the load has ended.
         self._ended: Optional[tuple[int, str]] = None
@@ -97,12 +94,28 @@ class LoadBase:
         self._known = LoadProgress("receiving", 0, 0, 0, 0)
         #: The progress at `close`.
         self._final: Optional[LoadProgress] = None
+        if self._begins_at_once(db):
+            self._begin()
+
+    @staticmethod
+    def _begins_at_once(db: Database) -> bool:
+        return True
+
+    def _begin(self) -> None:
+        if self._load is None:
+            options, out = ffi.new("corering_load_options *"), ffi.new("corering_load **")
+            check(lib.corering_load_options_init(options, ffi.sizeof("corering_load_options")))
+            options.flags = lib.CORERING_LOAD_SORTED if self._is_sorted else 0
+            check(lib.corering_load_begin(self._database._db, options, out))
+            self._load = ffi.gc(out[0], lib.corering_load_free)
 
     @property
     def progress(self) -> LoadProgress:
         """The progress so far. Any thread may read it, also during and after the commit. Once the
         connection is lost, it counts what was sent, and stays `"committing"` if the outcome is unknown.
         """
+        if self._load is None:
+            return self._known
         raw = ffi.new("corering_load_stats *")
         raw.struct_size = ffi.sizeof("corering_load_stats")
         status = lib.corering_load_progress(self._load, raw)
@@ -113,10 +126,6 @@ class LoadBase:
             return self._known
         check(status)
         return LoadProgress(_PHASES.get(raw.phase, "other"), raw.entries, raw.bytes, raw.written_bytes, raw.merged_bytes)
-
-    def _report(self) -> None:
-        if self._callback is not None:
-            self._callback(self.progress)
 
     def _check_open(self) -> None:
         if self._ended is not None:
@@ -158,6 +167,7 @@ class LoadBase:
 
     def _send(self, chunk: Chunk) -> None:
         """Passes a chunk to the library. Blocks while the disk is behind."""
+        self._begin()
         if not chunk.cells:
             return
         count = len(chunk.cells) // 2
@@ -203,7 +213,8 @@ class LoadBase:
             self._ended = self._ended or (lib.CORERING_ERROR_CLOSED, "the load is closed")
             self._final = self.progress
             self._take_chunk()
-            ffi.release(self._load)
+            if self._load is not None:
+                ffi.release(self._load)
 
 
 class Load(LoadBase):
@@ -238,6 +249,10 @@ class Load(LoadBase):
         with self._failing():
             for chunk in self._add_many(entries, keyspace):
                 self._flush(chunk)
+
+    def _report(self) -> None:
+        if self._callback is not None:
+            self._callback(self.progress)
 
     def _flush(self, chunk: Chunk) -> None:
         with self._failing():

@@ -13,6 +13,7 @@ from .async_scanning import AsyncScan
 from .batch import Batch
 from .errors import ClosedError, InvalidHandleError
 from .locks import Lock, Session
+from .operations import Result
 from .ranges import Selection
 from .settings import (
     BytesLike,
@@ -64,7 +65,7 @@ class OpeningSession(Starting[Session]):
     """
 
     def __init__(self, db: AsyncDatabase, begin: Callable[[], Coroutine[Any, Any, Session]]) -> None:
-        self._loop = db._loop
+        self._db = db
         super().__init__(begin)
 
     async def __aenter__(self) -> Session:
@@ -72,8 +73,7 @@ class OpeningSession(Starting[Session]):
         return self._session
 
     async def __aexit__(self, *_: object) -> None:
-        # Completes even if the task is cancelled meanwhile.
-        await asyncio.shield(self._loop.run_in_executor(None, self._session.close))
+        await self._db._clean_up(self._session.close)
 
 
 class AsyncWatch:
@@ -132,17 +132,25 @@ class AsyncTransaction(TransactionBase):
         super().__init__(db._db._home, how, again, db._db)
         self._async_db = db
 
+    async def _call(self, call: Callable[[], T]) -> T:
+        """Makes a call that blocks only on a connected or shared database."""
+        return call()
+
+    async def _queue(self, send: Callable[[int], int], *, is_wait: bool) -> Result:
+        """Submits a request to the completion queue, and waits for its result."""
+        return await (self._async_db._await if is_wait else self._async_db._submit)(send)
+
     @overload
     async def get(self, key: BytesLike, default: None = None, *, keyspace: KeyspaceLike = 0) -> Optional[bytes]: ...
     @overload
     async def get(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
     async def get(self, key: BytesLike, default: Any = None, *, keyspace: KeyspaceLike = 0) -> Any:
         """The value as the transaction sees it, own writes included, or `default`."""
-        return self._get(lib.corering_tx_get, key, default, keyspace)
+        return await self._call(lambda: self._get(lib.corering_tx_get, key, default, keyspace))
 
     async def get_value(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[Value]:
         """The value with its version and expiry, or None."""
-        return self._value(lib.corering_tx_get, key, keyspace)
+        return await self._call(lambda: self._value(lib.corering_tx_get, key, keyspace))
 
     @overload
     async def get_for_update(self, key: BytesLike, default: None = None, *, keyspace: KeyspaceLike = 0) -> Optional[bytes]: ...
@@ -159,12 +167,12 @@ class AsyncTransaction(TransactionBase):
         def send(at: int) -> int:
             return int(lib.corering_queue_get_for_update(queue, self._tx, key, len(key), options, at))
 
-        found = (await self._async_db._await(send)).value
+        found = (await self._queue(send, is_wait=True)).value
         return default if found is None else found
 
     async def _wait_turn(self) -> None:
         queue = self._async_db._queue
-        await self._async_db._await(lambda at: int(lib.corering_queue_wait_turn(queue, self._tx, at)))
+        await self._queue(lambda at: int(lib.corering_queue_wait_turn(queue, self._tx, at)), is_wait=True)
 
     @overload
     def scan(self, prefix: Optional[BytesLike] = None, *, full: Literal[False] = False, **range_: Any) -> AsyncScan: ...
@@ -172,7 +180,9 @@ class AsyncTransaction(TransactionBase):
     def scan(self, prefix: Optional[BytesLike] = None, *, full: Literal[True], **range_: Any) -> AsyncScan[FullEntry]: ...
     def scan(self, prefix: Optional[BytesLike] = None, **range_: Any) -> AsyncScan[Any]:
         """Like `AsyncDatabase.scan`, as the transaction sees it, read a page at a time."""
-        return AsyncScan(self._async_db, lambda: scan(self, prefix, **range_))
+        entries: AsyncScan[Any] = AsyncScan(self._async_db, lambda: scan(self, prefix, **range_))
+        entries._start = self._async_db._threads.run
+        return entries
 
     async def count(self, prefix: Optional[BytesLike] = None, *, keyspace: KeyspaceLike = 0, **range_: Unpack[Selection]) -> int:
         """Like `Transaction.count`, in another thread."""
@@ -184,7 +194,7 @@ class AsyncTransaction(TransactionBase):
         """
         queue = self._async_db._queue
         with self._committing():
-            done = await self._async_db._submit(lambda at: self._send(queue, at))
+            done = await self._queue(lambda at: self._send(queue, at), is_wait=False)
         resolve(self._updates, done.value)
         self.version = done.version
         return done.version
@@ -205,13 +215,18 @@ class AsyncTransaction(TransactionBase):
     async def __aexit__(
         self, kind: Optional[type[BaseException]], error: Optional[BaseException], trace: Optional[TracebackType]
     ) -> None:
-        if kind is None and self._open:
-            try:
+        try:
+            if kind is None and self._open:
                 await self.commit()
-            finally:
+        except GeneratorExit:
+            # The coroutine is being destroyed, and can no longer await.
+            self._open = False
+            raise
+        finally:
+            if self._open:
+                await self._call(self._abandon)
+            else:
                 self._abandon()
-        else:
-            self._abandon()
 
 
 class RemoteTransaction(AsyncTransaction):
@@ -228,45 +243,40 @@ class RemoteTransaction(AsyncTransaction):
         super()._begin(*self._arguments)
         return self.__dict__["_tx"]
 
-    async def _in_thread(self, call: Callable[[], T]) -> T:
+    async def _call(self, call: Callable[[], T]) -> T:
         """Runs one call at a time, each to its end even if the task is cancelled."""
 
         async def run() -> T:
             async with self._turn:
-                return await asyncio.to_thread(call)
+                # A transaction that has not begun holds nothing, so it may queue for a thread.
+                threads = self._async_db._threads
+                return await (threads.run if "_tx" in self.__dict__ else threads.read)(call)
 
         return await asyncio.shield(run())
 
-    async def get(self, key: BytesLike, default: Any = None, *, keyspace: KeyspaceLike = 0) -> Any:
-        return await self._in_thread(lambda: self._get(lib.corering_tx_get, key, default, keyspace))
-
-    async def get_value(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[Value]:
-        return await self._in_thread(lambda: self._value(lib.corering_tx_get, key, keyspace))
+    async def _queue(self, send: Callable[[int], int], *, is_wait: bool) -> Result:
+        # With several groups, the first submission begins the transaction at the server.
+        return await self._async_db._submit_from(self._call, send, is_wait=is_wait)
 
     async def __aenter__(self) -> AsyncTransaction:
         if "_tx" not in self.__dict__:
-            await self._in_thread(functools.partial(super()._begin, *self._arguments))
+            await self._call(functools.partial(super()._begin, *self._arguments))
         return self
-
-    async def __aexit__(
-        self, kind: Optional[type[BaseException]], error: Optional[BaseException], trace: Optional[TracebackType]
-    ) -> None:
-        if kind is None:
-            await super().__aexit__(kind, error, trace)
-        else:
-            await self._in_thread(self._abandon)
 
 
 class AsyncLock:
-    """A lock of one task. Cancelling the task while it waits cancels the wait, and releases a grant
-    that arrived at the same time.
+    """A lock or semaphore for `async with`. Tasks may share it: each block has its own hold.
+
+    Cancelling a task while it waits cancels the wait, and releases a grant that arrived at the same
+    time.
     """
 
     def __init__(self, db: AsyncDatabase, session: Optional[Session], make: Callable[[Session], Lock]) -> None:
         self._db = db
         self._session = session
         self._make = make
-        self._lock: Optional[Lock] = None
+        #: The holds and the tasks that took them, oldest first.
+        self._holds: list[tuple[Optional[asyncio.Task[Any]], Lock]] = []
 
     async def __aenter__(self) -> Lock:
         session = self._session
@@ -280,24 +290,25 @@ class AsyncLock:
             await self._db._acquire(lock)
         except BaseException:
             if self._session is None:
-                await self._do(session.close)
+                await self._db._clean_up(session.close)
             raise
-        self._lock = lock
+        self._holds.append((asyncio.current_task(), lock))
         return lock
 
     async def __aexit__(self, *_: object) -> None:
-        lock, self._lock = self._lock, None
-        if lock is None:
+        if not self._holds:
             return
+        # A block may end in another task, as in a fixture. It then ends the hold of a finished task
+        # if there is one.
+        current = asyncio.current_task()
+        hold = max(reversed(self._holds), key=lambda hold: (hold[0] is current, hold[0] is None or hold[0].done()))
+        self._holds.remove(hold)
+        lock = hold[1]
         if self._session is None:
             # Ending the session releases the lock, in one write.
-            await self._do(lock.session.close)
+            await self._db._clean_up(lock.session.close)
         else:
             await asyncio.shield(self._db._release(lock))
-
-    async def _do(self, call: Callable[[], Any]) -> None:
-        """Runs `call` in a thread, to completion even if the task is cancelled meanwhile."""
-        await asyncio.shield(self._db._loop.run_in_executor(None, call))
 
 
 # Show these classes under the module that exports them.
