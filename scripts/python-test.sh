@@ -35,13 +35,14 @@ export CARGO_TARGET_DIR
 "$work/tools/bin/pip" --disable-pip-version-check --quiet wheel --wheel-dir "$work/test-dist" \
     'pytest>=8,<9' 'mypy>=1.11,<2' 'redis>=6.1,<7' 'celery>=5.5,<6' 'rq>=2.6,<4' 'huey>=2.5,<4' 'django>=4.2,<7' \
     'django-cacheops>=7,<9' 'hiredis>=3.2,<4' 'rocksdict>=0.3.25,<0.4' 'lmdb>=1.5,<4' 'flask>=3,<4' 'gunicorn>=23' \
-    'psycopg[binary]>=3.2,<4'
+    'psycopg[binary]>=3.2,<4' 'gevent>=24' 'numpy>=2,<3'
 
 "$python" -m venv "$work/clean"
 install="$work/clean/bin/pip --disable-pip-version-check --quiet install --no-index --no-compile"
 $install --find-links "$work/dist" corering
 "$work/clean/bin/python" -c 'import corering; print("corering", corering.__version__, "is installed from its wheel alone")'
-$install --find-links "$work/test-dist" --find-links "$work/dist" pytest mypy redis celery rq huey django django-cacheops rocksdict lmdb flask gunicorn 'psycopg[binary]'
+$install --find-links "$work/test-dist" --find-links "$work/dist" pytest mypy redis celery rq huey django django-cacheops rocksdict lmdb flask gunicorn 'psycopg[binary]' \
+    gevent numpy
 
 # The caller may have built the daemon already.
 if [ -z "${CORERING_TEST_SERVER:-}" ]; then

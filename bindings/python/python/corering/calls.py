@@ -118,7 +118,7 @@ def pause_ms(span: Optional[Span], what: str, zero: int = 0) -> Optional[int]:
 
 
 def run(db: Database, call: Call[T]) -> T:
-    if call.fields.get("wait_ms") and db._home.is_main_thread():
+    if call.fields.get("wait_ms") and db._home.must_poll():
         return _run_interruptibly(db, call)
     kept: list[Any] = []
     reply = ffi.new("corering_reply *")

@@ -3,6 +3,7 @@
 Guards: when the main thread waits (for a lock, a change or a key) and a signal handler raises, as
 for Ctrl-C, the wait ends, and a lock granted at that moment is released. The library's own calls
 are not interrupted by signals, so the main thread polls a completion queue's descriptor instead.
+So do greenlets, for which gevent's `select.poll` lets the others run.
 """
 
 from __future__ import annotations
@@ -26,6 +27,11 @@ _FAST_WAIT_MS = 5
 _TAG = 0
 
 
+def _is_poll_cooperative() -> bool:
+    """Whether gevent has replaced the function `select.poll` with its class."""
+    return isinstance(getattr(select, "poll", None), type)
+
+
 class Home:
     """What the objects of one database share."""
 
@@ -44,11 +50,11 @@ class Home:
         self._idle: list[_Queue] = []
 
     @staticmethod
-    def is_main_thread() -> bool:
-        """Whether this is the main thread. Only it runs signal handlers, so other threads can block
-        in the library.
+    def must_poll() -> bool:
+        """Whether a wait must not block in the library: the main thread runs the signal handlers,
+        and under gevent any thread runs other greenlets.
         """
-        return threading.current_thread() is threading.main_thread()
+        return threading.current_thread() is threading.main_thread() or _is_poll_cooperative()
 
     def wait(self, submit: Callable[[Any], int], timeout_ms: Optional[int] = None) -> Optional[Result]:
         """Submits one operation with `submit(queue)` and waits for its completion. Returns None on
@@ -116,7 +122,9 @@ class _Queue:
         # by doing other threads' work.
         check(lib.corering_queue_reap(self.raw, self.result, 1, self.count))
         if not self.count[0]:
-            self._wait_in_library(_FAST_WAIT_MS if timeout_ms is None else min(_FAST_WAIT_MS, timeout_ms))
+            # Even a short wait would stop the other greenlets.
+            fast_ms = 0 if _is_poll_cooperative() else _FAST_WAIT_MS
+            self._wait_in_library(fast_ms if timeout_ms is None else min(fast_ms, timeout_ms))
         end = None if timeout_ms is None else time.monotonic() + timeout_ms / 1000
         while not self.count[0]:
             left = None if end is None else max(0.0, end - time.monotonic()) * 1000

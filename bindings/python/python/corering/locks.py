@@ -123,7 +123,7 @@ class Session:
         which loses all its holds.
         """
         longest = wait_ms(timeout)
-        if longest == 0 or not self._home.is_main_thread():
+        if longest == 0 or not self._home.must_poll():
             return self._take_loss(longest)
         end = None if timeout is None else time.monotonic() + longest / 1000
         while True:
@@ -155,7 +155,7 @@ class Session:
         """Acquires a lock. `grant` has a token if it was granted, even if a signal handler raised
         afterwards.
         """
-        if options.wait_ms == 0 or not self._home.is_main_thread():
+        if options.wait_ms == 0 or not self._home.must_poll():
             check(lib.corering_lock_acquire(self._db, self._key, name, len(name), options, grant))
             return
         self._home.wait_for_lock(

@@ -366,7 +366,7 @@ class Transaction(TransactionBase):
         """Locks the key and returns its latest value. No other transaction can change or lock the
         key until this one ends.
         """
-        if not self._home.is_main_thread():
+        if not self._home.must_poll():
             return self._get(lib.corering_tx_get_for_update, key, default, keyspace)
         key = as_bytes(key)
         options = read_options(self._db, keyspace)
@@ -376,7 +376,7 @@ class Transaction(TransactionBase):
         return default if found.value is None else found.value
 
     def _wait_turn(self) -> None:
-        if self._home.is_main_thread():
+        if self._home.must_poll():
             self._wait(lambda queue: int(lib.corering_queue_wait_turn(queue, self._tx, 0)))
         else:
             check(lib.corering_tx_wait_turn(self._tx))

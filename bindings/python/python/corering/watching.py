@@ -83,7 +83,7 @@ class Watch(Iterator[Event]):
     def next(self, timeout: Optional[Span] = None) -> Optional[Event]:
         """Returns the next event, or None after `timeout` seconds. A timeout of 0 does not wait."""
         longest = wait_ms(timeout)
-        if longest == 0 or not self._home.is_main_thread():
+        if longest == 0 or not self._home.must_poll():
             return self._next(self._watch, longest)
         handle = self._watch
         end = None if timeout is None else time.monotonic() + longest / 1000

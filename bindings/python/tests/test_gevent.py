@@ -1,0 +1,68 @@
+"""A greenlet that waits lets the one run that it waits for."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+#: A program of its own, because gevent patches the whole interpreter.
+PROGRAM = """
+from gevent import monkey
+monkey.patch_all()
+import sys, time, corering, gevent
+from corering.django import CoreringCache
+
+def hold(manager):
+    with manager:
+        time.sleep(0.05)
+
+def update():
+    with db.transaction(timeout=20) as tx:
+        tx.get_for_update(b"key")
+        time.sleep(0.05)
+        tx.put(b"key", b"")
+
+def load():
+    loads.append(None)
+    time.sleep(0.05)
+    return b""
+
+def watch():
+    with db.watch(key=b"watched") as changes:
+        assert changes.next(timeout=20)
+
+def receive():
+    assert db.queue("q").receive(timeout=20)
+
+def claim():
+    assert saga.claim(timeout=20)
+
+def lose():
+    assert session.next_loss(timeout=20)
+
+with corering.open(sys.argv[1], shards=2, shared=sys.argv[2] == "True") as db, db.session(ttl=600) as session:
+    loads, saga = [], db.saga("s").step("a")
+    django = CoreringCache("", {"OPTIONS": {"database": lambda: db}})
+    for pair in [
+        [lambda: hold(db.lock("lock", timeout=20))] * 2,
+        [lambda: hold(db.semaphore("semaphore", 1, timeout=20))] * 2,
+        [update] * 2,
+        [lambda: db.cache(1).get_or_load(b"k", load, timeout=20)] * 2,
+        [lambda: django.get_or_set("k", load)] * 2,
+        [watch, lambda: db.put(b"watched", b"")],
+        [receive, lambda: db.queue("q").send(b"")],
+        [claim, saga.start],
+        [lose, session.lock("leased", lease=0.05).acquire],
+    ]:
+        gevent.joinall([gevent.spawn(call) for call in pair], raise_error=True)
+    assert len(loads) == 2
+"""
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_a_wait_lets_other_greenlets_run(tmp_path: Path, shared: bool) -> None:
+    done = subprocess.run([sys.executable, "-c", PROGRAM, tmp_path, str(shared)], capture_output=True, text=True, timeout=300, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
