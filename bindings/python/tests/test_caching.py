@@ -11,6 +11,8 @@ import inspect
 import itertools
 import json
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Callable
 
@@ -214,3 +216,36 @@ def test_memoize_sees_what_a_subclass_hides(db: corering.Database) -> None:
     assert key(MultiValueDict({"id": [1, 9]})) == key(pairs[0][0])
     with pytest.raises(TypeError, match="key=function"):
         key(with_unit(Slotted, unit=object()))
+
+
+@pytest.mark.parametrize("in_asyncio", [False, True])
+def test_waiters_load_together_after_two_loads_have_failed(db: corering.Database, in_asyncio: bool) -> None:
+    count, loads = 8, itertools.count()
+    called, together = threading.Barrier(count + 1), threading.Barrier(count - 1, timeout=30)
+
+    def load() -> bytes:
+        if next(loads) == 0:
+            raise OSError
+        together.wait()
+        return b"v"
+
+    async def in_loop() -> bytes:
+        async with aio.AsyncDatabase(db) as adb:
+            called.wait()
+            return await adb.cache(1).get_or_load(b"k", load)
+
+    def call() -> bytes:
+        if in_asyncio:
+            return asyncio.run(in_loop())
+        called.wait()
+        return db.cache(1).get_or_load(b"k", load)
+
+    first = db.cache(1).lookup(b"k", lease=600)
+    with ThreadPoolExecutor(count) as pool:
+        calls = [pool.submit(call) for _ in range(count)]
+        called.wait()
+        # No statistic shows that the callers wait.
+        time.sleep(1)
+        db.cache(1).abandon(b"k", first.token)
+    assert sorted(type(call.exception()).__name__ for call in calls) == ["NoneType"] * (count - 1) + ["OSError"]
+    assert db.cache(1).get_or_load(b"k", lambda: b"new", timeout=0) == b"new"
