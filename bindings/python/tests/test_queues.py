@@ -14,6 +14,8 @@ import corering
 import pytest
 from corering import aio
 
+from .backends import until
+
 
 def test_options_of_a_send_take_effect(db: corering.Database) -> None:
     jobs = db.queue("jobs", durability="none")
@@ -151,3 +153,26 @@ def test_asyncio_has_the_same_methods(name: str) -> None:
         return {name: list(inspect.signature(method).parameters) for name, method in inspect.getmembers(of) if name[0] != "_"}
 
     assert methods(getattr(corering, name)) == methods(getattr(aio, "Async" + name))
+
+
+@pytest.mark.parametrize("ending", ["cancel", "close"])
+def test_a_message_that_nobody_saw_is_no_dead_letter(db: corering.Database, ending: str) -> None:
+    jobs = db.queue("jobs")
+    jobs.configure(max_attempts=1)
+    jobs.send_many([b"a", b"b"])
+
+    async def main() -> None:
+        async with aio.AsyncDatabase(db) as adb:
+            waiting = asyncio.create_task(adb.queue("jobs").receive(2, visibility=3600))
+            await asyncio.sleep(0)
+            # The loop is busy while the messages are delivered.
+            until(lambda: (stats := jobs.stats()) and stats.in_flight == 2)
+            if ending == "cancel":
+                waiting.cancel()
+            else:
+                await adb.close()
+            with pytest.raises((asyncio.CancelledError, corering.ClosedError)):
+                await waiting
+
+    asyncio.run(main())
+    assert jobs.dead_letters() == [] and [message.body for message in jobs.receive(2, timeout=0)] == [b"a", b"b"]

@@ -55,6 +55,8 @@ class Call(Generic[T]):
     decode: Callable[[Any], T]
     #: Returns the calls that give back a result which nobody will use.
     undo: Callable[[T], Sequence[Call[Any]]] = lambda _: ()
+    #: For a call that gives something back: returns the calls that complete this.
+    then: Callable[[T], Sequence[Call[Any]]] = lambda _: ()
 
     def to_c(self, kept: list[Any]) -> Any:
         """`kept` must live as long as the result is in use."""
@@ -147,7 +149,7 @@ def give_back(db: Database, calls: Iterable[Call[Any]]) -> None:
     """Ignores errors, because a timeout has the same effect as these calls."""
     for call in calls:
         with contextlib.suppress(Error):
-            run(db, call)
+            give_back(db, call.then(run(db, call)))
 
 
 async def run_async(queue: Completions, call: Call[T]) -> T:
@@ -190,10 +192,10 @@ async def give_back_async(queue: Completions, calls: Iterable[Call[Any]]) -> Non
     for call in calls:
         with contextlib.suppress(Error):
             try:
-                await run_async(queue, call)
+                await give_back_async(queue, call.then(await run_async(queue, call)))
             except ClosedError:
                 # The database may outlive its completion queue.
-                await queue._clean_up(functools.partial(run, queue._db, call))
+                await queue._clean_up(functools.partial(give_back, queue._db, [call]))
 
 
 def list_names(db: Database, service: str, kind: int, field: str) -> list[str]:
