@@ -11,15 +11,16 @@ import inspect
 import itertools
 import json
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Callable
 
 import corering
 import pytest
-from corering import aio
+from corering import aio, cache_types
 from django.utils.datastructures import MultiValueDict
+
+from .backends import until
 
 
 def test_a_limit_evicts_or_refuses(db: corering.Database) -> None:
@@ -219,9 +220,14 @@ def test_memoize_sees_what_a_subclass_hides(db: corering.Database) -> None:
 
 
 @pytest.mark.parametrize("in_asyncio", [False, True])
-def test_waiters_load_together_after_two_loads_have_failed(db: corering.Database, in_asyncio: bool) -> None:
+def test_waiters_load_together_after_two_loads_have_failed(db: corering.Database, in_asyncio: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     count, loads = 8, itertools.count()
-    called, together = threading.Barrier(count + 1), threading.Barrier(count - 1, timeout=30)
+    together, decode = threading.Barrier(count - 1, timeout=30), cache_types.lookup
+    lookups: list[corering.Lookup] = []
+
+    def recording(reply: Any) -> corering.Lookup:
+        lookups.append(found := decode(reply))
+        return found
 
     def load() -> bytes:
         if next(loads) == 0:
@@ -231,21 +237,16 @@ def test_waiters_load_together_after_two_loads_have_failed(db: corering.Database
 
     async def in_loop() -> bytes:
         async with aio.AsyncDatabase(db) as adb:
-            called.wait()
             return await adb.cache(1).get_or_load(b"k", load)
 
     def call() -> bytes:
-        if in_asyncio:
-            return asyncio.run(in_loop())
-        called.wait()
-        return db.cache(1).get_or_load(b"k", load)
+        return asyncio.run(in_loop()) if in_asyncio else db.cache(1).get_or_load(b"k", load)
 
     first = db.cache(1).lookup(b"k", lease=600)
+    monkeypatch.setattr(cache_types, "lookup", recording)
     with ThreadPoolExecutor(count) as pool:
         calls = [pool.submit(call) for _ in range(count)]
-        called.wait()
-        # No statistic shows that the callers wait.
-        time.sleep(1)
+        until(lambda: len(lookups) == count)
         db.cache(1).abandon(b"k", first.token)
     assert sorted(type(call.exception()).__name__ for call in calls) == ["NoneType"] * (count - 1) + ["OSError"]
     assert db.cache(1).get_or_load(b"k", lambda: b"new", timeout=0) == b"new"

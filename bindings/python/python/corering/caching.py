@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import pickle
-import time
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union
 
@@ -34,7 +33,7 @@ from .calls import (
     run,
     run_async,
 )
-from .errors import Error, error
+from .errors import BusyError, Error, error
 from .memoizing import Memoizer, Serializer
 from .messages import logger
 from .settings import Buffer, BytesLike, DurabilityLike, KeyspaceLike, Span, as_bytes, as_value, keyspace_number, wait_ms
@@ -50,8 +49,6 @@ _NOT_STORED = "a loaded value was not cached: %s"
 #: Appended to a key to name its marker. Nothing is stored under that name.
 _MARKER_SUFFIX = b"\0failing"
 _MARKER_SECONDS = 5
-#: A lookup that took less time has not waited for a load that is worth avoiding.
-_WAITED_SECONDS = 0.01
 
 
 def _value_of(found: Lookup) -> bytes:
@@ -197,12 +194,13 @@ class Cache(_Cache):
         if not stale and (value := self._db.get(key, keyspace=self._keyspace)) is not None:
             return value
         optional_ms(ttl, "ttl")
-        begun = time.monotonic()
-        found = self.lookup(key, stale=stale, lease=lease, timeout=timeout)
+        wait_ms(timeout)
+        found = self.lookup(key, stale=stale, lease=lease, timeout=0)
+        if has_waited := found.state == "busy":
+            found = self.lookup(key, stale=stale, lease=lease, timeout=timeout)
         if found.state != "load":
             return _value_of(found)
         unused = [self._abandon(key, found.token)]
-        has_waited = time.monotonic() - begun > _WAITED_SECONDS
         try:
             if has_waited and self._is_failing(key):
                 give_back(self._db, unused)
@@ -261,12 +259,16 @@ class AsyncCache(_Cache):
         if not stale and not self._db._remote and (value := self._db.get(key, keyspace=self._keyspace)) is not None:
             return value
         optional_ms(ttl, "ttl")
-        begun = time.monotonic()
-        found = await self.lookup(key, stale=stale, lease=lease, timeout=timeout)
+        wait_ms(timeout)
+        found = Lookup("busy", None, 0)
+        # Only a lookup that may wait outlasts a full inbox.
+        with contextlib.suppress(BusyError):
+            found = await self.lookup(key, stale=stale, lease=lease, timeout=0)
+        if has_waited := found.state == "busy":
+            found = await self.lookup(key, stale=stale, lease=lease, timeout=timeout)
         if found.state != "load":
             return _value_of(found)
         unused = [self._abandon(key, found.token)]
-        has_waited = time.monotonic() - begun > _WAITED_SECONDS
         try:
             if has_waited and await self._is_failing(key):
                 await give_back_async(self._queue, unused)
