@@ -220,7 +220,7 @@ def test_memoize_sees_what_a_subclass_hides(db: corering.Database) -> None:
 
 
 @pytest.mark.parametrize("in_asyncio", [False, True])
-def test_waiters_load_together_after_two_loads_have_failed(db: corering.Database, in_asyncio: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiters_load_together_after_two_failed_loads(db: corering.Database, in_asyncio: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     count, loads = 8, itertools.count()
     together, decode = threading.Barrier(count - 1, timeout=30), cache_types.lookup
     lookups: list[corering.Lookup] = []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import subprocess
 import sys
@@ -18,6 +19,7 @@ from corering.django import CoreringCache
 from django.core.cache import CacheHandler, CacheKeyWarning
 from django.core.exceptions import ImproperlyConfigured
 
+from .backends import Server
 from .conftest import SMALL
 
 
@@ -91,3 +93,112 @@ def test_options(db: corering.Database) -> None:
     for location, options in [("", {}), (db.path, {"MAX_ENTRIES": 5})]:
         with pytest.raises(ImproperlyConfigured):
             CoreringCache(location, {"OPTIONS": options})
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[Server]:
+    with contextlib.closing(Server(tmp_path / "db")) as started:
+        yield started
+
+
+def test_an_application_user_needs_no_right_to_set_the_limit(server: Server, caplog: pytest.LogCaptureFixture) -> None:
+    rules = "~* +@read +@write +@transaction +calls +select +waitaof -@dangerous"
+    server.command("ACL", "SETUSER", "app", "on", ">p", *rules.split())
+    for _ in range(3):
+        cache = CoreringCache(f"corering://app:p@{server.address}", {"OPTIONS": {"open": {"timeout": 60}}})
+        assert cache.set_many({"a": 1, "b": 2}) == [] and cache.incr("a") == cache.get_or_set("c", lambda: 2) == 2
+        assert cache.touch("a") and cache.delete("c") and cache.add("c", 3)
+        cache.delete_many("bc")
+        assert cache.get_many("abc") == {"a": 2}
+    with cache.database:
+        server.command("ACL", "SETUSER", "app", "+flushdb")
+        cache.clear()
+        assert cache.get("a") is None and ["was not set" in message for message in caplog.messages] == [True]
+
+
+def test_the_limit_of_an_operator_is_kept(db: corering.Database) -> None:
+    def limit_after_a_request(name: str, **options: object) -> object:
+        CoreringCache("", {"OPTIONS": {"database": lambda: db, "keyspace": name, **options}}).get("k")
+        return db.cache(db.keyspace(name)).stats().limit_bytes
+
+    assert limit_after_a_request("new") == 1 << 30 and limit_after_a_request("own", limit_bytes=7000) == 7000
+    for name in ("own", "limited"):
+        db.cache(db.keyspace(name)).set_limit(5000)
+    assert limit_after_a_request("own", limit_bytes=7000) == limit_after_a_request("limited") == 5000
+
+
+def test_a_dropped_keyspace_is_opened_again(db: corering.Database) -> None:
+    cache = CoreringCache("", {"OPTIONS": {"database": lambda: db}})
+    assert cache.add("k", 1) and db.drop_keyspace("django")
+    with pytest.raises(corering.InvalidArgumentError):
+        cache.get("k")
+    assert cache.add("k", 1)
+
+
+ALIASES = """
+import sys
+from django.conf import settings
+from django.core.cache import caches
+
+def alias(**options):
+    return {"BACKEND": "corering.django.CoreringCache", "LOCATION": sys.argv[1], "OPTIONS": options}
+
+others = {"apart": alias(limit_bytes=None, keyspace="apart"), "default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}}
+settings.configure(CACHES={"small": alias(limit_bytes=1000), "large": alias(limit_bytes=9000), **others})
+caches["small"].get("k")
+db = caches["small"].database
+print(db.cache(db.keyspace("django")).stats().limit_bytes)
+"""
+
+
+def test_aliases_of_one_keyspace_share_the_largest_limit(db: corering.Database, tmp_path: Path) -> None:
+    for limit, expected in [(5000, 5000), (9000, 9000), (1000, 9000)]:
+        CoreringCache("", {"OPTIONS": {"database": lambda: db, "limit_bytes": limit}}).get("k")
+        assert db.cache(db.keyspace("django")).stats().limit_bytes == expected
+    # Also in a process that never uses the larger alias.
+    assert subprocess.check_output([sys.executable, "-c", ALIASES, tmp_path / "cache"], text=True, timeout=120) == "9000\n"
+
+
+def test_many_keys_take_one_call_and_refuse_refills(db: corering.Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache = CoreringCache("", {"OPTIONS": {"database": lambda: db}})
+    cache.set_many({"a": 1, "b": None})
+    assert cache.get_or_set("c", lambda: cache.delete_many("c")) is None and "c" not in cache
+    for name in ("get", "delete", "aget", "adelete"):
+        monkeypatch.setattr(cache, name, None)
+    assert asyncio.run(cache.aget_many(iter("abc"))) == {"a": 1, "b": None}
+    asyncio.run(cache.adelete_many(iter("ac")))
+    cache.delete_many([])
+    assert cache.get_many("abc") == {"b": None} and cache.get_many([]) == {}
+
+
+def test_a_server_that_is_down_is_an_error_or_a_miss(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail() -> None:
+        raise corering.DisconnectedError("of the program", 0)
+
+    timeouts = []
+
+    def connect(url: str, timeout: float) -> corering.Database:
+        timeouts.append(timeout)
+        return corering.connect(url, timeout=60)
+
+    monkeypatch.setattr("corering.django.connect", connect)
+    strict, cache = CoreringCache(server.url, {}), CoreringCache(server.url, {"OPTIONS": {"ignore_errors": True}})
+    with pytest.raises(corering.DisconnectedError, match="of the program"):
+        cache.get_or_set("k", fail)
+    assert timeouts == [2] and strict.add("k", 1)
+    server.kill()
+    # First on the open connection, and then when connecting fails.
+    for _ in range(2):
+        with corering.deadline(0.1):
+            with pytest.raises(corering.DisconnectedError):
+                strict.get("k")
+            assert (cache.get("k", 5), cache.get_many("k"), cache.get_or_set("k", int), cache.get_or_set("k", 3)) == (5, {}, 0, 3)
+            assert not any([cache.has_key("k"), cache.add("k", 1), cache.touch("k"), cache.delete("k")])
+            assert cache.set_many({"k": 1}) == ["k"]
+            cache.set("k", 1)
+            cache.delete_many("k")
+            cache.clear()
+            with pytest.raises(ValueError, match="not found"):
+                cache.incr("k")
+        with contextlib.suppress(corering.DisconnectedError):
+            cache.database.close()

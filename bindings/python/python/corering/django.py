@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import math
 import os
 import pickle
 import threading
-from collections.abc import Mapping
+import weakref
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Optional
 
 from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
@@ -22,8 +25,18 @@ from django.utils.module_loading import import_string
 from .caching import Cache
 from .connecting import connect
 from .database import Database, open_database
-from .errors import BatchTooLargeError, CacheFullError, LockedError
+from .errors import (
+    BatchTooLargeError,
+    CacheFullError,
+    DeniedError,
+    DisconnectedError,
+    InvalidArgumentError,
+    LockedError,
+    OutcomeUnknownError,
+)
 from .keyspaces import Keyspace
+from .messages import logger
+from .operations import Operation
 from .settings import Condition
 
 _DEFAULTS: dict[str, Any] = {
@@ -33,7 +46,10 @@ _DEFAULTS: dict[str, Any] = {
     "durability": "none",
     "open": {},
     "database": None,
+    "ignore_errors": False,
 }
+#: The default `timeout` of a connection, in seconds. A request cannot wait long for its cache.
+_TIMEOUT = 2
 #: The longest time to live of a refill.
 _TTL_MAX = 100 * 365 * 86_400
 
@@ -49,14 +65,39 @@ class _Directory:
 _directories: dict[tuple[int, str], _Directory] = {}
 
 
+@dataclass
+class _Space:
+    """A keyspace that this process has opened. It must not refer to its database."""
+
+    number: int
+    #: The largest limit of the aliases that have used it.
+    limit: float
+
+
+#: By database and name, so that a backend for each ASGI request costs no round trips.
+_spaces: weakref.WeakKeyDictionary[Database, dict[str, _Space]] = weakref.WeakKeyDictionary()
+
+
+def _is_url(location: str) -> bool:
+    return "://" in str(location)
+
+
+def _resolved(location: str) -> str:
+    return location if _is_url(location) or not location else os.path.realpath(location)
+
+
+def _limit(options: Mapping[str, Any]) -> float:
+    limit = options.get("limit_bytes", _DEFAULTS["limit_bytes"])
+    return math.inf if limit is None else limit
+
+
 def _open_shared(path: str, options: dict[str, Any]) -> Database:
-    pid = os.getpid()
-    is_url = "://" in str(path)
-    directory = _directories.setdefault((pid, path if is_url else os.path.realpath(path)), _Directory())
+    pid, is_url = os.getpid(), _is_url(path)
+    directory = _directories.setdefault((pid, _resolved(path)), _Directory())
     with directory.mutex:
         if directory.db is None or directory.db.closed:
             try:
-                directory.db = db = connect(path, **options) if is_url else open_database(path, **options)
+                directory.db = db = connect(path, **{"timeout": _TIMEOUT, **options}) if is_url else open_database(path, **options)
             except LockedError as cause:
                 advice = "For several processes, set OPTIONS to {'open': {'shared': True}}, or LOCATION to a corering:// URL"
                 raise LockedError(f"{cause}. {advice}", cause.status) from None
@@ -82,34 +123,77 @@ class CoreringCache(BaseCache):  # type: ignore[misc]
         if bool(location) == (self._options["database"] is not None):
             raise ImproperlyConfigured("CoreringCache needs either a directory or URL as LOCATION or the option 'database'")
         self._durability = self._options["durability"]
-        self._opened: Optional[tuple[int, Keyspace]] = None
+        self._has_own_limit = bool({"limit_bytes", "policy"} & params.get("OPTIONS", {}).keys())
+        self._opened: Optional[tuple[int, Database]] = None
+        self._keyspace: Optional[Keyspace] = None
 
     @property
     def database(self) -> Database:
         """The open database, whose other keyspaces the program may use."""
-        return self._space._database
+        if self._opened is None or self._opened[0] != os.getpid() or self._opened[1].closed:
+            source = self._options["database"]
+            if source is None:
+                db = _open_shared(self._location, self._options["open"])
+            else:
+                db = (import_string(source) if isinstance(source, str) else source)()
+            self._opened = (os.getpid(), db)
+        return self._opened[1]
 
     @property
     def _space(self) -> Keyspace:
-        if self._opened is None or self._opened[0] != os.getpid() or self._opened[1]._database.closed:
-            self._opened = (os.getpid(), self._open())
-        return self._opened[1]
+        db, name = self.database, self._options["keyspace"]
+        known = _spaces.get(db) or _spaces.setdefault(db, {})
+        space = known.get(name)
+        if space is None or space.limit < _limit(self._options):
+            space = known[name] = self._open_space(db, name, sets_limit=self._has_own_limit or space is not None)
+        if self._keyspace is None or self._keyspace.number != space.number or self._keyspace._database is not db:
+            self._keyspace = Keyspace(db, name, space.number)
+        return self._keyspace
 
     @property
     def _cache(self) -> Cache:
         return self.database.cache(self._space, durability=self._durability)
 
-    def _open(self) -> Keyspace:
-        source, limit, policy = (self._options[name] for name in ("database", "limit_bytes", "policy"))
-        if source is None:
-            db = _open_shared(self._location, self._options["open"])
-        else:
-            db = (import_string(source) if isinstance(source, str) else source)()
-        space = db.keyspace(self._options["keyspace"])
-        stats = db.cache(space).stats()
-        if stats.limit_bytes != limit or (limit is not None and stats.policy != policy):
-            db.cache(space).set_limit(limit, policy)
-        return space
+    def _open_space(self, db: Database, name: str, *, sets_limit: bool) -> _Space:
+        """Stores the largest limit of the keyspace's aliases, so that none evicts the keys of another."""
+        keyspace = db.keyspace(name)
+        options = max([*self._aliases(), self._options], key=_limit)
+        limit, policy, cache = options["limit_bytes"], options["policy"], db.cache(keyspace)
+        try:
+            stats = cache.stats()
+            differs = stats.limit_bytes != limit or (limit is not None and stats.policy != policy)
+            # The default does not replace a limit that an operator has set.
+            if differs and (sets_limit or _limit(options) > _limit(self._options) or stats.limit_bytes is None):
+                cache.set_limit(limit, policy)
+        except DeniedError as cause:
+            logger.warning("the limit of the keyspace %r was not set (%s); an administrator can set it with Cache.set_limit", name, cause)
+        return _Space(keyspace.number, _limit(options))
+
+    def _aliases(self) -> Iterator[dict[str, Any]]:
+        """The options of the aliases in `CACHES` that have this keyspace."""
+        for params in settings.CACHES.values() if settings.configured else ():
+            options = {**_DEFAULTS, **params.get("OPTIONS", {})}
+            if (
+                all(options[name] == self._options[name] for name in ("keyspace", "database"))
+                and _resolved(str(params.get("LOCATION", ""))) == _resolved(self._location)
+                and issubclass(import_string(params["BACKEND"]), CoreringCache)
+            ):
+                yield options
+
+    @contextlib.contextmanager
+    def _calling(self) -> Iterator[None]:
+        """With `ignore_errors`, ends the block if the server does not answer. The code after it returns a miss."""
+        try:
+            yield
+        except (DisconnectedError, OutcomeUnknownError) as cause:
+            if not self._options["ignore_errors"]:
+                raise
+            logger.warning("a call of the Django cache failed: %s", cause)
+        except InvalidArgumentError:
+            # The keyspace may have been dropped, so the next call opens it again.
+            if self._opened is not None:
+                _spaces.get(self._opened[1], {}).pop(self._options["keyspace"], None)
+            raise
 
     def _key(self, key: Any, version: Optional[int]) -> bytes:
         return str(self.make_and_validate_key(key, version=version)).encode("utf-8", "surrogatepass")
@@ -120,76 +204,119 @@ class CoreringCache(BaseCache):  # type: ignore[misc]
         return None if timeout is None else min(max(0.0, float(timeout)), _TTL_MAX)
 
     def get(self, key: Any, default: Any = None, version: Optional[int] = None) -> Any:
-        found = self._space.get(self._key(key, version))
+        found = None
+        with self._calling():
+            found = self._space.get(self._key(key, version))
         return default if found is None else pickle.loads(found)
 
+    def get_many(self, keys: Iterable[Any], version: Optional[int] = None) -> dict[Any, Any]:
+        keys = list(keys)
+        found: list[Optional[bytes]] = []
+        with self._calling():
+            found = self._space.multi_get([self._key(key, version) for key in keys])
+        return {key: pickle.loads(value) for key, value in zip(keys, found) if value is not None}
+
     def has_key(self, key: Any, version: Optional[int] = None) -> bool:
-        return self._key(key, version) in self._space
+        with self._calling():
+            return self._key(key, version) in self._space
+        return False
 
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: Optional[int] = None) -> None:
         """If the value does not fit into the cache, the key is deleted."""
         raw, ttl = self._key(key, version), self._ttl(timeout)
-        if ttl != 0:
-            with contextlib.suppress(CacheFullError):
-                self._space.put(raw, _dump(value), ttl=ttl, durability=self._durability)
-                return
-        self.delete(key, version)
+        with self._calling():
+            if ttl != 0:
+                with contextlib.suppress(CacheFullError):
+                    self._space.put(raw, _dump(value), ttl=ttl, durability=self._durability)
+                    return
+            self._cache.invalidate(raw)
 
     def set_many(self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: Optional[int] = None) -> list[Any]:
         """Returns the keys whose values did not fit. They are deleted."""
-        ttl, space = self._ttl(timeout), self._space
+        ttl = self._ttl(timeout)
         if ttl == 0:
             self.delete_many(data, version)
             return []
         try:
-            with self.database.batch(durability=self._durability) as batch:
-                for key, value in data.items():
-                    batch.put(self._key(key, version), _dump(value), ttl=ttl, keyspace=space)
+            with self._calling():
+                space = self._space
+                with self.database.batch(durability=self._durability) as batch:
+                    for key, value in data.items():
+                        batch.put(self._key(key, version), _dump(value), ttl=ttl, keyspace=space)
+                return []
         except (CacheFullError, BatchTooLargeError):
             for key, value in data.items():
                 self.set(key, value, timeout, version)
             return [key for key in data if not self.has_key(key, version)]
-        return []
+        return list(data)
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: Optional[int] = None) -> bool:
         raw, ttl = self._key(key, version), self._ttl(timeout)
-        if ttl == 0:
-            return raw not in self._space
-        try:
+        with self._calling(), contextlib.suppress(CacheFullError):
+            if ttl == 0:
+                return raw not in self._space
             return bool(self._space.put_if(raw, _dump(value), Condition.absent(), ttl=ttl, durability=self._durability))
-        except CacheFullError:
-            return False
+        return False
 
     def get_or_set(self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: Optional[int] = None) -> Any:
         ttl = self._ttl(timeout)
         if ttl == 0 or not callable(default):
             return super().get_or_set(key, default, timeout, version)
-        raw = self._key(key, version)
-        loaded = self._cache.get_or_load(raw, lambda: _dump(default()), ttl=ttl)
-        # As in Django's own backends, a value that was set meanwhile wins.
-        return pickle.loads(self._space.get(raw, loaded))
+        raw, loaded = self._key(key, version), None
+        failures: list[Exception] = []
+
+        def load() -> bytes:
+            try:
+                return _dump(default())
+            except Exception as cause:
+                failures.append(cause)
+                raise
+
+        with self._calling():
+            loaded = self._cache.get_or_load(raw, load, ttl=ttl)
+            # As in Django's own backends, a value that was set meanwhile wins.
+            loaded = self._space.get(raw, loaded)
+        if failures:
+            # `ignore_errors` does not cover the program's own calls.
+            raise failures.pop()
+        return default() if loaded is None else pickle.loads(loaded)
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: Optional[int] = None) -> bool:
-        ttl = self._ttl(timeout)
-        return self.delete(key, version) if ttl == 0 else self._space.expire(self._key(key, version), ttl, durability=self._durability)
+        raw, ttl = self._key(key, version), self._ttl(timeout)
+        with self._calling():
+            return self._cache.invalidate(raw) if ttl == 0 else self._space.expire(raw, ttl, durability=self._durability)
+        return False
 
     def incr(self, key: Any, delta: int = 1, version: Optional[int] = None) -> Any:
         """Keeps the key's expiry."""
-        raw, space = self._key(key, version), self._space
-        while (old := space.get_value(raw)) is not None:
-            new = pickle.loads(old.data) + delta
-            if space.put_if(raw, _dump(new), Condition.version(old.version), expires_at=old.expires_at, durability=self._durability):
-                return new
+        with self._calling():
+            raw, space = self._key(key, version), self._space
+            while (old := space.get_value(raw)) is not None:
+                new = pickle.loads(old.data) + delta
+                if space.put_if(raw, _dump(new), Condition.version(old.version), expires_at=old.expires_at, durability=self._durability):
+                    return new
         raise ValueError(f"Key '{key}' not found")
 
     def delete(self, key: Any, version: Optional[int] = None) -> bool:
-        return self._cache.invalidate(self._key(key, version))
+        with self._calling():
+            return self._cache.invalidate(self._key(key, version))
+        return False
+
+    def delete_many(self, keys: Iterable[Any], version: Optional[int] = None) -> None:
+        with self._calling():
+            space = self._space
+            deletes = [Operation.delete(self._key(key, version), keyspace=space) for key in keys]
+            for done in self.database.execute(deletes, durability=self._durability):
+                if done.error is not None:
+                    raise done.error
 
     def clear(self) -> None:
         """Empties the keyspace, whatever the `KEY_PREFIX` is."""
-        self._cache.clear()
+        with self._calling():
+            self._cache.clear()
 
-    # The base class composes these of several calls, which would lose the guarantees above.
+    # The base class composes these of several calls, which would lose the guarantees above, or
+    # take a round trip for each key.
 
     async def aincr(self, key: Any, delta: int = 1, version: Optional[int] = None) -> Any:
         return await sync_to_async(self.incr)(key, delta, version)
@@ -199,3 +326,9 @@ class CoreringCache(BaseCache):  # type: ignore[misc]
 
     async def aset_many(self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: Optional[int] = None) -> list[Any]:
         return await sync_to_async(self.set_many)(data, timeout, version)
+
+    async def aget_many(self, keys: Iterable[Any], version: Optional[int] = None) -> dict[Any, Any]:
+        return await sync_to_async(self.get_many)(keys, version)
+
+    async def adelete_many(self, keys: Iterable[Any], version: Optional[int] = None) -> None:
+        await sync_to_async(self.delete_many)(keys, version)
