@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import datetime
 import gc
 from collections.abc import Callable
@@ -181,3 +182,29 @@ def test_closing_in_asyncio_ends_pending_waits(tmp_path: Path) -> None:
 
     with corering.open(tmp_path / "db", **SMALL) as db:
         asyncio.run(main(db))
+
+
+def test_a_path_that_looks_like_a_url_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    with pytest.warns(RuntimeWarning, match="looks like a URL") as caught, corering.open("redis://:secret@host", **SMALL) as db:
+        db[b"k"] = b"v"
+    assert "secret" not in str(caught[0].message) and caught[0].filename == __file__
+    with corering.open("./redis://:secret@host") as db:
+        assert db[b"k"] == b"v"
+        (tmp_path / "s3:").mkdir()
+        with pytest.warns(RuntimeWarning, match="s3://"):
+            db.backup("s3://bucket")
+
+
+def test_dropping_a_copy_closes_nothing(db: corering.Database) -> None:
+    async def main() -> None:
+        async with aio.AsyncDatabase(db) as adb:
+            copy.copy(adb)
+            await adb.put(b"k", b"new")
+
+    db[b"k"] = b"old"
+    with db.snapshot() as snapshot, db.scan() as scan, db.watch() as watch:
+        for original in (snapshot, scan, watch):
+            copy.copy(original)
+        asyncio.run(main())
+        assert snapshot[b"k"] == next(scan).value == b"old" and watch.next(timeout=60)

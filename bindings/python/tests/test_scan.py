@@ -135,3 +135,10 @@ def test_a_batch_over_several_shards_is_one_commit(db: corering.Database) -> Non
     versions = [value.version for value in values if value is not None]
     assert versions[0] == commit and len(set(versions)) <= (1 if ONE_GROUP else 4)
     assert None not in values
+
+
+def test_a_scan_with_a_limit_of_zero_can_seek(filled: corering.Database) -> None:
+    with filled.transaction() as tx:
+        for scan in (filled.scan(limit=0), tx.scan(limit=0)):
+            assert scan.seek(b"k500") and list(scan) == [] and not scan.seek(b"z")
+        assert filled.count(limit=0) == tx.count(limit=0) == 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -69,3 +70,11 @@ def test_a_range_holds_the_extensions_of_a_tuple(db: corering.Database) -> None:
     db.update((corering.pack(elements), b"") for elements in [*inside, ("a",), ("a\0b", 1), ("b", 1)])
     lower, upper = corering.pack_range(("a",))
     assert [corering.unpack(key) for key in db.keys(lower=lower, upper=upper)] == inside
+
+
+def test_numpy_scalars_are_packed_as_their_values() -> None:
+    numpy = importlib.import_module("numpy")
+    scalars = (numpy.float16(1.5), numpy.float32(-0.25), numpy.float64(0.1), numpy.bool_(True), numpy.uint8(7))
+    assert corering.pack(scalars) == corering.pack((1.5, -0.25, 0.1, True, 7))
+    with pytest.raises(TypeError, match="not numpy.complex64"):
+        corering.pack((numpy.complex64(1),))

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime
 from typing import Optional
 
 import corering
 import pytest
-from corering import Condition, Operation
+from corering import Condition, Operation, aio
 
 
 def expiry(db: corering.Database, key: bytes) -> Optional[datetime.datetime]:
@@ -84,3 +85,30 @@ def test_increments_do_not_conflict(db: corering.Database) -> None:
     for tx in transactions:
         tx.commit()
     assert [count.result for count in counts] == list(range(1, 65))
+
+
+def test_a_commit_that_repeats_updates_warns_and_a_flush_repeats_none(db: corering.Database) -> None:
+    with db.batch() as batch:
+        batch.put(b"k", b"").commit()
+        batch.incr(b"n")
+        batch.commit()
+        with pytest.warns(RuntimeWarning, match="flush") as caught:
+            batch.commit()
+        assert db[b"n"] == b"2" and caught[0].filename == __file__
+        for expected in (3, 4):
+            count = batch.incr(b"n")
+            assert batch.flush() == batch.version and count.result == expected and len(batch) == 0
+        batch.incr(b"n")
+
+    async def main() -> None:
+        async with aio.AsyncDatabase(db) as adb, adb.batch() as batch:
+            for expected in (6, 7):
+                count = batch.incr(b"n")
+                assert await batch.aflush() and count.result == expected
+            batch.incr(b"n")
+            await adb.commit(batch)
+            with pytest.warns(RuntimeWarning, match="flush"):
+                await adb.commit(batch)
+
+    asyncio.run(main())
+    assert db[b"n"] == b"9"

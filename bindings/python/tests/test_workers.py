@@ -118,3 +118,16 @@ def test_only_an_open_read_only_database_is_pickled(tmp_path: Path, monkeypatch:
         pickle.dumps(db)
     # The unpickled copy has closed itself.
     corering.open(tmp_path / "data", **SMALL).close()
+
+
+def test_a_shared_database_is_pickled_with_its_options(tmp_path: Path) -> None:
+    code = "import pickle, sys; db = pickle.load(sys.stdin.buffer); print(db.keyspace('new').incr(b'n'), db.shards)"
+    command = [sys.executable, "-W", "error", "-c", code]
+    with corering.open(tmp_path / "db", shared=True, durability=corering.Durability.interval(1), **SMALL) as db:
+        pickled = pickle.dumps(db)
+        assert subprocess.check_output(command, input=pickled, timeout=120) == b"1 2\n"
+    # Now the copy is the owner.
+    assert subprocess.check_output(command, input=pickled, timeout=120) == b"2 2\n"
+    corering.destroy(tmp_path / "db")
+    with pytest.raises(corering.Error):
+        pickle.loads(pickled)

@@ -389,7 +389,7 @@ class AsyncDatabase(Completions):
     ) -> int:
         guards = [*guard_list(batch._guard), *guard_list(guard)]
         options = write_options(None, None, batch._durability if durability is None else durability, 0, guards or None)
-        with batch._committing():
+        with batch._committing(writes):
             done = await self._submit(lambda at: int(lib.corering_queue_submit_batch(self._queue, writes.raw, options, at)))
         resolve(writes.updates, done.value)
         batch.version = done.version

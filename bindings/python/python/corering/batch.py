@@ -24,6 +24,7 @@ from .settings import (
     write_options,
 )
 from .updates import Deferred, Updates, buffering_function, resolve, take_results
+from .warning import warn
 
 
 class Writes:
@@ -131,25 +132,37 @@ class Batch(Updates):
         self._uncommitted = None
 
     def commit(self) -> int:
-        """Commits all writes atomically and returns the commit version. The batch keeps its writes.
+        """Commits all writes atomically and returns the commit version. The batch keeps its writes,
+        so a second commit repeats them. To commit in parts, use `flush`.
         """
         return self._commit(self._batch)
+
+    def flush(self) -> int:
+        """Commits what the end of the block would, empties the batch, and returns the commit version."""
+        version = self._commit(self._pending())
+        self.clear()
+        return version
+
+    def _pending(self) -> Writes:
+        return self._batch if self._uncommitted is None else self._uncommitted
 
     def _commit(self, writes: Writes) -> int:
         version, results = ffi.new("uint64_t *"), ffi.new("corering_value *")
         options = write_options(None, None, self._durability, 0, self._guard)
-        with self._committing():
+        with self._committing(writes):
             self._check(lib.corering_batch_commit_results(writes.raw, options, version, results))
         resolve(writes.updates, take_results(results))
         self.version = int(version[0])
         return self.version
 
     @contextlib.contextmanager
-    def _committing(self) -> Iterator[None]:
+    def _committing(self, writes: Writes) -> Iterator[None]:
         """Wraps a commit, so that the end of the block repeats it only if it is known to have
         failed.
         """
         before = self._uncommitted
+        if len(writes.updates) > len(self._pending().updates):
+            warn("this commit repeats the increments and other updates of an earlier one; to commit a batch in parts, use flush()")
         if self._in_block:
             self._uncommitted = Writes(self._db)
         try:

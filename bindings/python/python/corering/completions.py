@@ -85,6 +85,10 @@ class Completions:
                     waiting.set_result(None)
             check(lib.corering_queue_free(self._queue))
 
+    def __copy__(self) -> Completions:
+        """A second object would free the handle of this one."""
+        return self
+
     def __del__(self) -> None:
         if not getattr(self, "_closed", True):
             # The loop's reader kept this object alive, so the loop is gone too.

@@ -109,9 +109,10 @@ class Database(Reader):
     or `corering.connect`.
 
     One that was opened with `read_only` can be read in a forked child, and is pickled as its path.
+    So is a `shared` one.
     """
 
-    #: For a read-only database: the absolute path and the options with which a copy is opened.
+    #: For a read-only or shared database: the absolute path and the options with which a copy is opened.
     _reopen: Optional[tuple[str, dict[str, Any]]] = None
     _keeps_history = False
     _is_encrypted = False
@@ -418,7 +419,7 @@ class Database(Reader):
         `must_not_exist`, an existing one raises `InvalidArgumentError`. Names get the numbers from
         32768 up, so a program that also chooses numbers should stay below that.
         """
-        return open_keyspace(self, name, must_exist or (self._reopen is not None and not must_not_exist), must_not_exist)
+        return open_keyspace(self, name, must_exist or (self._read_only and not must_not_exist), must_not_exist)
 
     def keyspaces(self) -> list[str]:
         """The names of the named keyspaces, in order."""
@@ -762,7 +763,7 @@ class Database(Reader):
 
     def __reduce__(self) -> tuple[Any, ...]:
         if self._reopen is None:
-            raise TypeError("only a database that was opened with read_only=True can be pickled")
+            raise TypeError("only a database that was opened with read_only=True or shared=True can be pickled")
         if self._is_encrypted:
             raise TypeError("an encrypted database cannot be pickled, because the pickle would hold its key")
         if not self._open:
@@ -893,7 +894,7 @@ def open_database(
             if number <= 0:
                 raise ValueError(f"{name} is {number}; it must be above zero, or None for the default")
             setattr(options, name, number)
-    directory = as_path(path)
+    directory = as_path(path, refused_schemes=(b"corering", b"corerings", b"unix"))
     # Kept until the call has returned: the options only point to it.
     log = ffi.NULL if keep_log is None else ffi.new("char[]", as_path(keep_log))
     options.keep_log = log
@@ -905,13 +906,18 @@ def open_database(
     db._keeps_history = history_bytes is not None
     db._is_encrypted = encryption_key is not None
     if read_only:
-        db._reopen = (os.path.realpath(path), given)
+        db._reopen = (os.path.realpath(path), {**given, "read_only": True})
+    elif shared:
+        # The copy may become the owner, so it needs all options.
+        archive = None if keep_log is None else os.path.abspath(keep_log)
+        same = {"durability": level, "pin_threads": pin_threads, "keep_log": archive, "compression": compression}
+        db._reopen = (os.path.realpath(path), {**given, **same, "shared": True, "must_exist": True})
     db.log_messages()
     return db
 
 
 def _open_copy(path: str, options: dict[str, Any]) -> Database:
-    """Unpickles a read-only database. The copy closes silently when it is garbage-collected."""
-    db = open_database(path, read_only=True, **options)
+    """Unpickles a database. The copy closes silently when it is garbage-collected."""
+    db = open_database(path, **options)
     db._closer_pid = None
     return db

@@ -49,8 +49,8 @@ def range_options(
     strings_only: bool = False,
     keys_only: bool = False,
 ) -> tuple[Any, list[Any]]:
-    """Returns a corering_scan_options (None if `limit` is 0), and the objects that must live as
-    long as it is in use.
+    """Returns a corering_scan_options, and the objects that must live as long as it is in use. The
+    library reads a `limit` of 0 as none, so the caller must handle that.
     """
     options = ffi.new("corering_scan_options *")
     lib.corering_scan_options_init(options, ffi.sizeof("corering_scan_options"))
@@ -73,8 +73,6 @@ def range_options(
     if limit is not None:
         if limit < 0:
             raise ValueError("limit must not be negative")
-        if limit == 0:
-            return None, kept
         options.limit = limit
     return options, kept
 

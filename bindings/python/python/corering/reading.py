@@ -172,9 +172,8 @@ class Reader:
             strings_only=strings_only,
             keys_only=keys_only,
         )
-        if options is not None:
-            options.snapshot = self._snapshot
-        scan = open_scan(lib.corering_scan, self._db, options, self, full)
+        options.snapshot = self._snapshot
+        scan = open_scan(lib.corering_scan, self._db, options, limit, self, full)
         del kept
         return scan
 
@@ -186,7 +185,7 @@ class Reader:
         costs each later write to it a lookup.
         """
         options, kept = range_options(self._db, prefix, keyspace=keyspace, **range_)
-        if options is None:
+        if range_.get("limit") == 0:
             return 0
         options.snapshot = self._snapshot
         count = ffi.new("uint64_t *")

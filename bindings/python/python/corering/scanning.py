@@ -50,14 +50,12 @@ def split_rows(rows: Any) -> Iterator[Optional[bytes]]:
             at += length
 
 
-def open_scan(call: Any, handle: Any, options: Any, owner: Any, full: bool) -> Scan[Any]:
-    """Opens a scan with `corering_scan` or `corering_tx_scan`. `options` is None for a limit of 0."""
-    if options is None:
-        return Scan(ffi.NULL)
+def open_scan(call: Any, handle: Any, options: Any, limit: Optional[int], owner: Any, full: bool) -> Scan[Any]:
+    """Opens a scan with `corering_scan` or `corering_tx_scan`."""
     iterator = ffi.new("corering_iterator **")
     check(call(handle, options, iterator))
     scan: Scan[Any] = Scan(iterator[0], owner)
-    scan._limit = scan._left = options.limit or math.inf
+    scan._limit = scan._left = math.inf if limit is None else limit
     scan._is_transactional = call is lib.corering_tx_scan
     if full:
         scan._metadata = ffi.new("uint64_t[]", 2 * _LATER_READS)
@@ -200,6 +198,10 @@ class Scan(Iterator[E]):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def __copy__(self) -> Scan[E]:
+        """A second object would free the handle of this one."""
+        return self
 
     def __del__(self) -> None:
         if getattr(self, "_iterator", None) is not None:

@@ -6,6 +6,7 @@ import datetime
 import math
 import operator
 import os
+import re
 import weakref
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from typing import Any, NamedTuple, Optional, Protocol, Union, cast
 
 from ._native import ffi, lib
 from .errors import error
+from .warning import warn
 
 #: The types accepted as bytes.
 BytesLike = Union[bytes, bytearray, memoryview]
@@ -74,11 +76,17 @@ def pairs(entries: Any) -> _Pairs:
     return cast(_Pairs, entries)
 
 
-def as_path(path: Union[str, os.PathLike[str]]) -> bytes:
-    """Encodes a path for the library."""
+def as_path(path: Union[str, os.PathLike[str]], refused_schemes: Sequence[bytes] = ()) -> bytes:
+    """Encodes a path for the library. Warns of a URL, unless the library refuses its scheme."""
     directory = os.fsencode(path)
     if b"\0" in directory:
         raise ValueError(f"the path {path!r} has a zero byte")
+    if (url := re.match(rb"([A-Za-z][A-Za-z0-9+.-]*)://", directory)) and url[1] not in refused_schemes:
+        # Without the rest of the URL, which may hold a password.
+        warn(
+            f"the path {url[0].decode()}... looks like a URL, but is used as a local path; begin it with ./ if that is "
+            "intended. For a server, use corering.connect('corering://host:port')"
+        )
     return directory
 
 

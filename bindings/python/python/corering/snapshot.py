@@ -46,6 +46,10 @@ class Snapshot(Reader):
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def __copy__(self) -> Snapshot:
+        """A second object would free the handle of this one."""
+        return self
+
     def __del__(self) -> None:
         if not self._closed and self._snapshot != ffi.NULL:
             lib.corering_snapshot_free(self._snapshot)

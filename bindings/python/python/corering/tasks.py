@@ -39,13 +39,19 @@ T = TypeVar("T")
 
 
 class AsyncBatch(Batch):
-    """A batch of one task. `async with` commits it without blocking the loop. A plain `with`, and
-    `commit`, block the loop.
+    """A batch of one task. `async with` commits it without blocking the loop. A plain `with`,
+    `commit` and `flush` block the loop.
     """
 
     def __init__(self, db: AsyncDatabase, durability: Optional[DurabilityLike], guard: Optional[Guards]) -> None:
         super().__init__(db._db._db, durability, guard, db._db)
         self._async_db = db
+
+    async def aflush(self) -> int:
+        """Like `flush`, without blocking the loop."""
+        version = await self._async_db._commit(self, self._pending())
+        self.clear()
+        return version
 
     async def __aenter__(self) -> AsyncBatch:
         self._in_block = True

@@ -222,7 +222,7 @@ class TransactionBase(Updates):
 
     def _count(self, prefix: Optional[BytesLike], keyspace: KeyspaceLike, range_: Selection) -> int:
         options, kept = range_options(self._db, prefix, keyspace=keyspace, **range_)
-        if options is None:
+        if range_.get("limit") == 0:
             return 0
         count = ffi.new("uint64_t *")
         check(lib.corering_tx_count(self._tx, options, count))
@@ -452,7 +452,7 @@ class Transaction(TransactionBase):
 
 def scan(tx: TransactionBase, prefix: Optional[BytesLike], *, full: bool = False, **range_: Any) -> Scan[Any]:
     options, kept = range_options(tx._db, prefix, **range_)
-    opened = open_scan(lib.corering_tx_scan, tx._tx, options, tx, full)
+    opened = open_scan(lib.corering_tx_scan, tx._tx, options, range_.get("limit"), tx, full)
     del kept
     return opened
 

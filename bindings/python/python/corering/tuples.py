@@ -29,8 +29,8 @@ def pack(elements: Elements) -> bytes:
     """Encodes a tuple as a key. Keys sort as their tuples do, element by element.
 
     Elements of different types sort in this order: None, bytes, str, nested tuple, int, float,
-    bool, `uuid.UUID`. So `1` and `1.0` are different keys. The magnitude of an int must fit in 64
-    bits.
+    bool, `uuid.UUID`. So `1` and `1.0` are different keys, as are `0.0` and `-0.0`. The magnitude of
+    an int must fit in 64 bits. A NumPy number or boolean is packed as its Python value.
     """
     if not isinstance(elements, (tuple, list)):
         raise TypeError(f"pack takes a tuple, not {type(elements).__name__}; for one element write (element,)")
@@ -71,7 +71,11 @@ def _pack_element(element: Any, depth: int) -> bytes:
         return bytes([_UUID]) + element.bytes
     if hasattr(element, "__index__"):
         return _pack_int(operator.index(element))
-    raise TypeError(f"a tuple may hold None, bytes, str, tuple, int, float, bool and UUID, not {type(element).__name__}")
+    # NumPy's booleans, and its floats that are no `float`, but convert exactly.
+    if getattr(getattr(element, "dtype", None), "char", None) in ("?", "e", "f") and getattr(element, "shape", None) == ():
+        return _pack_element(element.item(), depth)
+    name = f"{type(element).__module__}.{type(element).__name__}".removeprefix("builtins.")
+    raise TypeError(f"a tuple may hold None, bytes, str, tuple, int, float, bool and UUID, not {name}")
 
 
 def _pack_string(code: int, data: bytes) -> bytes:

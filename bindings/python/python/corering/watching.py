@@ -162,6 +162,10 @@ class Watch(Iterator[Event]):
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def __copy__(self) -> Watch:
+        """A second object would free the handle of this one."""
+        return self
+
     def __del__(self) -> None:
         if getattr(self, "_watch", ffi.NULL) != ffi.NULL:
             self.close()
