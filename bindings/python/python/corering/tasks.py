@@ -249,6 +249,11 @@ class RemoteTransaction(AsyncTransaction):
         super()._begin(*self._arguments)
         return self.__dict__["_tx"]
 
+    @property
+    def open(self) -> bool:
+        # A commit may still be on its way to another thread.
+        return self._open and not self._committed
+
     async def _call(self, call: Callable[[], T]) -> T:
         """Runs one call at a time, each to its end even if the task is cancelled."""
 
