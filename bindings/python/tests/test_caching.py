@@ -242,7 +242,7 @@ def test_waiters_load_together_after_two_failed_loads(db: corering.Database, in_
     def call() -> bytes:
         return asyncio.run(in_loop()) if in_asyncio else db.cache(1).get_or_load(b"k", load)
 
-    first = db.cache(1).lookup(b"k", lease=600)
+    first = db.cache(1).lookup(b"k", lease=120)
     monkeypatch.setattr(cache_types, "lookup", recording)
     with ThreadPoolExecutor(count) as pool:
         calls = [pool.submit(call) for _ in range(count)]

@@ -69,11 +69,12 @@ def _pack_element(element: Any, depth: int) -> bytes:
         return b"%c%b\x00" % (_TUPLE, b"".join([_pack_element(inner, depth + 1) for inner in element]))
     if isinstance(element, uuid.UUID):
         return bytes([_UUID]) + element.bytes
-    if hasattr(element, "__index__"):
-        return _pack_int(operator.index(element))
-    # NumPy's booleans, and its floats that are no `float`, but convert exactly.
+    # NumPy's booleans, and its floats that are no `float`, but convert exactly. Before the integers,
+    # because older versions of NumPy give a boolean an `__index__`.
     if getattr(getattr(element, "dtype", None), "char", None) in ("?", "e", "f") and getattr(element, "shape", None) == ():
         return _pack_element(element.item(), depth)
+    if hasattr(element, "__index__"):
+        return _pack_int(operator.index(element))
     name = f"{type(element).__module__}.{type(element).__name__}".removeprefix("builtins.")
     raise TypeError(f"a tuple may hold None, bytes, str, tuple, int, float, bool and UUID, not {name}")
 
