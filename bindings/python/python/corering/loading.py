@@ -12,9 +12,9 @@ import datetime
 import time
 from array import array
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import TracebackType
-from typing import TYPE_CHECKING, Callable, Optional
+from typing import TYPE_CHECKING, Any, Callable, Optional
 
 from ._native import ffi, lib
 from .errors import Error, check, error
@@ -85,31 +85,47 @@ class LoadBase:
 
     def __init__(self, db: Database, is_sorted: bool, progress: Optional[Callable[[LoadProgress], object]]) -> None:
         self._database, self._callback = db, progress
-        options, out = ffi.new("corering_load_options *"), ffi.new("corering_load **")
-        check(lib.corering_load_options_init(options, ffi.sizeof("corering_load_options")))
-        options.flags = lib.CORERING_LOAD_SORTED if is_sorted else 0
-        check(lib.corering_load_begin(db._db, options, out))
-        self._load = ffi.gc(out[0], lib.corering_load_free)
+        self._is_sorted = is_sorted
+        self._load: Any = None
         self._chunk = Chunk(0)
         #: The status and the message for further puts, once the load has ended.
         self._ended: Optional[tuple[int, str]] = None
+        #: The progress as far as this object knows it without asking.
+        self._known = LoadProgress("receiving", 0, 0, 0, 0)
         #: The progress at `close`.
         self._final: Optional[LoadProgress] = None
+        if self._begins_at_once(db):
+            self._begin()
+
+    @staticmethod
+    def _begins_at_once(db: Database) -> bool:
+        return True
+
+    def _begin(self) -> None:
+        if self._load is None:
+            options, out = ffi.new("corering_load_options *"), ffi.new("corering_load **")
+            check(lib.corering_load_options_init(options, ffi.sizeof("corering_load_options")))
+            options.flags = lib.CORERING_LOAD_SORTED if self._is_sorted else 0
+            check(lib.corering_load_begin(self._database._db, options, out))
+            self._load = ffi.gc(out[0], lib.corering_load_free)
 
     @property
     def progress(self) -> LoadProgress:
-        """The progress so far. Any thread may read it, also during and after the commit."""
+        """The progress so far. Any thread may read it, also during and after the commit. Once the
+        connection is lost, it counts what was sent, and stays `"committing"` if the outcome is unknown.
+        """
+        if self._load is None:
+            return self._known
         raw = ffi.new("corering_load_stats *")
         raw.struct_size = ffi.sizeof("corering_load_stats")
         status = lib.corering_load_progress(self._load, raw)
         if self._final is not None:
             return self._final
+        if status < 0 and self._database._remote:
+            # This error says nothing about the commit, and must not replace its outcome.
+            return self._known
         check(status)
         return LoadProgress(_PHASES.get(raw.phase, "other"), raw.entries, raw.bytes, raw.written_bytes, raw.merged_bytes)
-
-    def _report(self) -> None:
-        if self._callback is not None:
-            self._callback(self.progress)
 
     def _check_open(self) -> None:
         if self._ended is not None:
@@ -151,6 +167,7 @@ class LoadBase:
 
     def _send(self, chunk: Chunk) -> None:
         """Passes a chunk to the library. Blocks while the disk is behind."""
+        self._begin()
         if not chunk.cells:
             return
         count = len(chunk.cells) // 2
@@ -159,7 +176,9 @@ class LoadBase:
         for index, expiry in chunk.expiries.items():
             expiries[index] = expiry
         options = write_options(None, None, None, chunk.keyspace)
-        self._database._check(lib.crpy_load_put(self._load, b"".join(chunk.cells), lens, expiries, count, options))
+        data = b"".join(chunk.cells)
+        self._database._check(lib.crpy_load_put(self._load, data, lens, expiries, count, options))
+        self._known = replace(self._known, entries=self._known.entries + count, bytes=self._known.bytes + len(data))
 
     @contextlib.contextmanager
     def _failing(self) -> Iterator[None]:
@@ -171,6 +190,8 @@ class LoadBase:
             if self.version is None:
                 status = cause.status if isinstance(cause, Error) else lib.CORERING_ERROR_CLOSED
                 self._ended = (status, f"the load has failed: {str(cause) or type(cause).__name__}")
+                if not lib.corering_status_may_have_committed(status):
+                    self._known = replace(self._known, phase="failed")
             raise
 
     @contextlib.contextmanager
@@ -181,7 +202,9 @@ class LoadBase:
 
     def _commit(self) -> int:
         version = ffi.new("uint64_t *")
+        self._known = replace(self._known, phase="committing")
         self._database._check(lib.corering_load_commit(self._load, version))
+        self._known = replace(self._known, phase="committed")
         self.version = int(version[0])
         return self.version
 
@@ -190,7 +213,8 @@ class LoadBase:
             self._ended = self._ended or (lib.CORERING_ERROR_CLOSED, "the load is closed")
             self._final = self.progress
             self._take_chunk()
-            ffi.release(self._load)
+            if self._load is not None:
+                ffi.release(self._load)
 
 
 class Load(LoadBase):
@@ -225,6 +249,10 @@ class Load(LoadBase):
         with self._failing():
             for chunk in self._add_many(entries, keyspace):
                 self._flush(chunk)
+
+    def _report(self) -> None:
+        if self._callback is not None:
+            self._callback(self.progress)
 
     def _flush(self, chunk: Chunk) -> None:
         with self._failing():
