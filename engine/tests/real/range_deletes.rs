@@ -195,9 +195,11 @@ fn compaction_forgets_a_damaged_block_once_a_range_delete_covers_it_for_every_re
         let snapshot = has_snapshot.then(|| db.snapshot().unwrap());
         db.delete_range(range(0, end), WriteOptions::default()).wait().unwrap();
         engine.compact().unwrap();
-        let unreadable = (0..500).filter(|number| db.get(KS, &key(*number)).is_err()).count();
-        assert_eq!(unreadable == 0, is_clean, "up to {end}, snapshot: {has_snapshot}");
-        drop(snapshot);
+        assert_eq!((0..500).all(|number| db.get(KS, &key(number)).is_ok()), end == 1000, "up to {end}");
+        drop((db, snapshot));
+        engine.close().unwrap();
+        let report = corering_engine::check::check(home.path(), &mut |_| {}).unwrap();
+        assert_eq!(report.is_clean(), is_clean, "up to {end}, snapshot: {has_snapshot}");
     }
 }
 
