@@ -185,7 +185,13 @@ impl Groups {
         let mut has_replica = is_whole || self.fetch(group, None, executor).await?;
         while has_replica {
             has_replica = match self.run_replica(group, executor).await? {
-                (Ended::NeedsSnapshot, id) => self.fetch(group, Some(id), executor).await?,
+                (Ended::NeedsSnapshot, id) => {
+                    tracing::warn!(
+                        "replacing the replica of group {group} by a snapshot: it is too far behind, is damaged, or \
+                         `corering cluster alone` has made another replica the only voter"
+                    );
+                    self.fetch(group, Some(id), executor).await?
+                }
                 (Ended::Stopped, _) => false,
             };
         }

@@ -168,6 +168,11 @@ impl Groups {
         if group.is_root() { Some(Arc::clone(&self.root)) } else { self.hosted.lock().get(&group)?.replica.clone() }
     }
 
+    /// The running replicas on this node, including the root group's.
+    pub fn replicas(&self) -> Vec<Arc<LocalReplica>> {
+        self.hosted.lock().values().flat_map(|hosted| &hosted.replica).chain([&self.root]).cloned().collect()
+    }
+
     pub fn local_leader(&self, group: GroupId) -> Option<Arc<Leader>> {
         self.replica(group)?.leader()
     }

@@ -10,7 +10,7 @@ use corering_engine::event::Event;
 use corering_engine::raft::{LogId, LogIndex, RaftError, RaftGroup as _, RaftNode, RaftOptions, RaftTasks, Term};
 use corering_engine::replication::format::split::{ChildVoter, Split, SplitEntry};
 use corering_engine::replication::{
-    Followed, HealthMonitor, Leadership, Promotion, Replica, ReplicaReads, stored_slots,
+    Followed, HealthMonitor, Leadership, Promotion, Replica, ReplicaReads, last_entry, stored_slots,
 };
 use corering_engine::runtime::peers::{PeerTransport, ReceivedFrame};
 use corering_engine::runtime::{Executor, Host, LocalFuture};
@@ -95,6 +95,11 @@ impl LocalReplica {
 
     pub fn slots(&self) -> Option<SlotRange> {
         self.state.lock().slots
+    }
+
+    /// The last entry in the files of the log. Blocks.
+    pub fn last_logged(&self) -> Result<Option<LogId>> {
+        Ok(last_entry(&self.host.fs())?.map(|last| last.log_id))
     }
 
     pub fn leader(&self) -> Option<Arc<Leader>> {

@@ -115,11 +115,12 @@ fn handle_request(
             Ok(())
         }
         Some("health") => protocol::write_message(&mut stream, &health::handle_check(node, key, request)),
-        Some("forward" | "move" | "fault" | "admin" | "shutdown") if !node.peers.trusts(key, request) => {
+        Some("forward" | "move" | "fault" | "admin" | "shutdown" | "replicas") if !node.peers.trusts(key, request) => {
             refuse(&mut stream, NOT_A_MEMBER)
         }
         Some("forward") => super::forwarding::accept(node, *key, request, stream),
         Some("admin") => protocol::write_message(&mut stream, &admin(node, request)),
+        Some("replicas") => protocol::write_message(&mut stream, &crate::groups::survey::answer(node)),
         Some("shutdown") => {
             shutdown::handle_request(node, request, |reply| protocol::write_message(&mut stream, reply))
         }

@@ -37,7 +37,7 @@ pub fn tool(status: i32, words: &[&str], paths: &[&Path]) -> String {
 }
 
 /// The sum of a metric's series on all running nodes.
-fn metric(cluster: &Cluster, name: &str) -> f64 {
+pub fn metric(cluster: &Cluster, name: &str) -> f64 {
     let pages = String::from_iter(cluster.nodes.iter().flatten().map(|node| scrape(metrics_port(node))));
     let series = pages.lines().filter_map(|line| line.strip_prefix("corering_")?.strip_prefix(name));
     series
@@ -47,7 +47,7 @@ fn metric(cluster: &Cluster, name: &str) -> f64 {
 }
 
 /// The status table, whatever the exit status.
-fn status(cluster: &Cluster) -> String {
+pub fn status(cluster: &Cluster) -> String {
     String::from_utf8(corering(&["cluster", "--port", &cluster.port(0).to_string()]).stdout).unwrap()
 }
 

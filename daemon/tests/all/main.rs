@@ -35,6 +35,7 @@ mod encryption;
 mod eviction;
 mod field_expiry;
 mod geo;
+mod group_failures;
 mod group_operations;
 mod group_restore;
 mod history;

@@ -8,6 +8,7 @@ pub(crate) mod root_voters;
 pub(crate) mod roster;
 pub mod share;
 pub mod status;
+pub(crate) mod survey;
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;

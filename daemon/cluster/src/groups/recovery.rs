@@ -11,6 +11,7 @@ use corering_engine::{Error, Options};
 use corering_exec::exit::Failure;
 use corering_groups::GroupId;
 
+use super::survey::Survey;
 use crate::join::run_on_thread;
 use crate::node_dir::NodeDir;
 
@@ -49,9 +50,13 @@ pub fn recover(dir: &NodeDir, names: &[&str]) -> Result<Vec<GroupId>, Failure> {
         return Err(Failure::usage(format!("{dir} has no replica of group {name}, only of: {known}")));
     }
     let is_named = |group: &GroupId| names.iter().any(|name| *name == "all" || *name == group.to_string());
-    let mut done = Vec::new();
+    let (survey, mut done) = (Survey::take(dir)?, Vec::new());
+    let check = |group| survey.check(group, &*host_of(&dir.host()?, group)?);
+    // A refusal should come before the first change.
+    stored()?.into_iter().filter(is_named).try_for_each(check)?;
     // A split in a replica's log adds another replica.
     while let Some(group) = stored()?.into_iter().find(|group| is_named(group) && !done.contains(group)) {
+        check(group)?;
         run_on_thread(dir, "corering-alone", move |root, executor| {
             Box::pin(async move {
                 let (host, child_host) = (host_of(&root, group)?, |slots| host_of(&root, GroupId::of(slots)));

@@ -1,0 +1,145 @@
+//! Asks the running nodes about their replicas, before a stopped node becomes a group's only voter.
+//!
+//! Guards: that step overwrites the group's other replicas. It is refused if a node that answers knows
+//! a leader or has a newer log, or if those that answer are a quorum.
+//! Does not: protect the replicas of nodes that are stopped or unreachable.
+
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use corering_engine::Error;
+use corering_engine::raft::store::RaftStore;
+use corering_engine::raft::{LogId, LogIndex, Member, RaftGroup as _, Term};
+use corering_engine::replication::last_entry;
+use corering_engine::runtime::Host;
+use corering_engine::runtime::net::connect;
+use corering_engine::runtime::peers::NodeId;
+use corering_exec::exit::{self, Failure};
+use corering_groups::{GroupId, LocalReplica};
+use serde_json::{Value, json};
+
+use crate::identity::NodeIdentity;
+use crate::listener::set_timeouts;
+use crate::node::Node;
+use crate::node_dir::NodeDir;
+use crate::node_info::NodeInfo;
+use crate::peers::CONNECT_TIMEOUT;
+use crate::protocol;
+
+/// A node reads the end of each of its logs before it replies.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A node's reply: its running replicas, by group.
+pub(crate) fn answer(node: &Node) -> Value {
+    let describe = |replica: &LocalReplica| {
+        let status = replica.raft.status();
+        let voters = Vec::from_iter(status.members.iter().filter(|it| it.is_voter).map(|it| it.id.0));
+        json!({
+            "id": replica.raft.quarantine_cause().is_none().then_some(status.id.0),
+            "voters": voters,
+            "has_leader": status.leader.is_some(),
+            "last": replica.last_logged().ok().flatten().map(|last| [last.term.0, last.index.0]),
+        })
+    };
+    node.groups.replicas().iter().map(|replica| (replica.group.to_string(), describe(replica))).collect()
+}
+
+/// The members that a stopped replica last knew.
+fn stored_members(host: &dyn Host) -> Result<Vec<Member>, Error> {
+    let record = RaftStore::peek_record(&host.fs())?;
+    Ok(record.extent.map_or(record.config.1, |extent| extent.members).all_members().cloned().collect())
+}
+
+/// The reply of each running node, or why it gave none.
+pub(super) struct Survey(Vec<(NodeId, Result<Value, String>)>);
+
+impl Survey {
+    pub fn take(dir: &NodeDir) -> Result<Survey, Failure> {
+        let identity = NodeIdentity::load_or_create(dir)?;
+        let (tls, members) = (identity.tls()?, stored_members(&*dir.host()?)?);
+        let ask = |info: NodeInfo| {
+            let stream = connect(&info.cluster_address, CONNECT_TIMEOUT).ok()?;
+            let proofs = identity.removals.proofs(&identity.secret, [&tls.fingerprint, &info.key]);
+            let call = || -> io::Result<Value> {
+                set_timeouts(&stream, Some(REPLY_TIMEOUT))?;
+                protocol::call(&mut tls.connect(stream, &info.key)?, &json!({ "want": "replicas", "proofs": proofs }))
+            };
+            match call() {
+                Ok(reply) => Some(Ok(reply)),
+                Err(error) if protocol::is_unknown_request(&error) => Some(Err("it runs an older release".to_owned())),
+                Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::WouldBlock) => {
+                    Some(Err(error.to_string()))
+                }
+                // Something else is at its address.
+                Err(_) => None,
+            }
+        };
+        let others = members.iter().filter_map(|member| Some((member.node, NodeInfo::from_member(member)?)));
+        let others = others.filter(|(_, info)| info.key != tls.fingerprint);
+        Ok(Survey(std::thread::scope(|scope| {
+            let calls = Vec::from_iter(others.map(|(node, info)| (node, scope.spawn(move || ask(info)))));
+            calls.into_iter().filter_map(|(node, call)| Some((node, call.join().ok()??))).collect()
+        })))
+    }
+
+    /// Fails unless this replica may overwrite those that are running.
+    pub fn check(&self, group: GroupId, replica: &dyn Host) -> Result<(), Failure> {
+        let members = Vec::from_iter(stored_members(replica)?.iter().map(|member| member.node));
+        let last = last_entry(&replica.fs())?.map(|last| last.log_id);
+        self.objection(group, &members, last).map_or(Ok(()), |objection| {
+            Err(Failure::new(exit::IN_USE, format!("refusing to overwrite the replicas of group {group}: {objection}")))
+        })
+    }
+
+    fn objection(&self, group: GroupId, members: &[NodeId], own_last: Option<LogId>) -> Option<String> {
+        let name = group.to_string();
+        let replicas =
+            Vec::from_iter(self.0.iter().filter_map(|(node, reply)| Some((node, reply.as_ref().ok()?.get(&name)?))));
+        let runs = |id: &&Value| replicas.iter().any(|(_, replica)| replica["id"] == **id);
+        let of_replica = |(node, replica): &(&NodeId, &Value)| {
+            let voters = replica["voters"].as_array()?;
+            let last = replica["last"][0].as_u64().zip(replica["last"][1].as_u64());
+            let last = last.map(|(term, index)| LogId { term: Term(term), index: LogIndex(index) });
+            if replica["has_leader"] == true {
+                Some(format!("it has a leader, which node {node} knows"))
+            } else if 2 * voters.iter().filter(runs).count() > voters.len() {
+                Some("a quorum of its voters is running".to_owned())
+            } else {
+                let is_newer = own_last.is_some() && last > own_last;
+                is_newer.then(|| format!("node {node} has newer entries; stop that node, and run this command there"))
+            }
+        };
+        let of_silent = |(node, reply): &(NodeId, Result<Value, String>)| {
+            let cause = reply.as_ref().err().filter(|_| members.contains(node))?;
+            Some(format!("node {node} is running, but does not describe its replica ({cause}); stop it first"))
+        };
+        replicas.iter().find_map(of_replica).or_else(|| self.0.iter().find_map(of_silent))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_newest_replica_of_a_group_without_a_quorum_may_overwrite_the_others() {
+        let replica = |id: Option<u64>, has_leader: bool, last: [u64; 2]| {
+            Ok(json!({ "0": { "id": id, "voters": [10, 11, 12], "has_leader": has_leader, "last": last } }))
+        };
+        let (own, members) = (LogId { term: Term(2), index: LogIndex(5) }, [0, 1, 2].map(NodeId));
+        for (replies, objection) in [
+            (vec![], None),
+            (vec![(1, Ok(json!({}))), (3, Err("old".to_owned()))], None),
+            (vec![(1, replica(Some(11), false, [2, 5])), (2, replica(None, false, [1, 9]))], None),
+            (vec![(1, replica(Some(11), true, [2, 5]))], Some("it has a leader")),
+            (vec![(1, replica(Some(11), false, [2, 5])), (2, replica(Some(12), false, [2, 5]))], Some("a quorum")),
+            (vec![(1, replica(Some(11), false, [3, 1]))], Some("node 1 has newer entries")),
+            (vec![(2, Err("old".to_owned()))], Some("node 2 is running")),
+        ] {
+            let survey = Survey(replies.into_iter().map(|(node, reply)| (NodeId(node), reply)).collect());
+            let found = survey.objection(GroupId(0), &members, Some(own));
+            assert_eq!(found.is_some(), objection.is_some(), "{found:?}");
+            assert!(found.iter().zip(objection).all(|(found, start)| found.starts_with(start)), "{found:?}");
+        }
+    }
+}
