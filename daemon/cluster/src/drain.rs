@@ -60,7 +60,7 @@ fn plan_drain(members: &Members, caught_up: &[ReplicaId], target: &Member) -> Re
 pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let (status, mut caught_up) = members::await_caught_up(node)?;
     let target = members::find(&status, name).map_err(Refusal::Refused)?;
-    if node.group.feature_level() < FeatureLevel::RAFT_RS {
+    if node.root_group.feature_level() < FeatureLevel::RAFT_RS {
         // No vote can move to a spare during the upgrade.
         caught_up
             .retain(|id| *id == target.id || status.members.iter().any(|member| member.id == *id && member.is_voter));
@@ -78,7 +78,7 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     replace_members(node, &status.members, &next)?;
     // The node must have the flag to clear it at its next start, and the membership change must be
     // complete.
-    members::await_committed(&node.group).map_err(Refusal::Wait)?;
+    members::await_committed(&node.root_group).map_err(Refusal::Wait)?;
     if !members::await_caught_up(node)?.1.contains(&target.id) {
         return Err(Refusal::Wait(format!("node {number} has not acknowledged that it is drained")));
     }
@@ -96,7 +96,7 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
 
 /// Cancels the drain of a node without a restart.
 pub fn resume(node: &Node, name: &str) -> Result<String, Refusal> {
-    let status = node.group.status();
+    let status = node.root_group.status();
     let target = members::find(&status, name).map_err(Refusal::Refused)?;
     let after = |member: &Member| if member.id == target.id { with_drained(member, false) } else { member.clone() };
     replace_members(node, &status.members, &status.members.iter().map(after).collect())?;
@@ -106,7 +106,7 @@ pub fn resume(node: &Node, name: &str) -> Result<String, Refusal> {
 
 /// Changes the membership to `next`, unless it no longer equals `expected`.
 fn replace_members(node: &Node, expected: &Members, next: &Members) -> Result<(), Refusal> {
-    let changed = members::change_members(&*node.group, |status| {
+    let changed = members::change_members(&*node.root_group, |status| {
         if status.members == *expected { Ok(next.clone()) } else { Err("the membership has just changed".to_owned()) }
     });
     changed.map(drop).map_err(Refusal::Wait)
@@ -114,7 +114,7 @@ fn replace_members(node: &Node, expected: &Members, next: &Members) -> Result<()
 
 /// Transfers leadership if this node won an election while drained and another node can take over.
 pub fn step_down_if_drained(node: &Arc<Node>) {
-    let status = node.group.status();
+    let status = node.root_group.status();
     if members::leader(&status).is_some_and(|leader| leader.id == status.id && is_drained(leader))
         && let Some(successor) =
             leadership_transfer::best_successor(&status, node.failover).filter(|successor| !is_drained(successor))

@@ -43,28 +43,28 @@ pub type LinkHandler = Box<dyn Fn(LinkOrigin, LinkSocket) + Send + Sync>;
 impl Node {
     /// `None` until this node finds itself in the member list.
     pub fn number(&self) -> Option<u16> {
-        members::own_member(&self.group.status()).map(|own| own.node.0)
+        members::own_member(&self.root_group.status()).map(|own| own.node.0)
     }
 
     /// Whether every member can run forwarded commands, and this node knows the cluster's users.
     pub fn may_forward(&self) -> bool {
-        self.group.feature_level() >= FeatureLevel::EVERY_NODE_SERVES && self.catalog.version() > 0
+        self.root_group.feature_level() >= FeatureLevel::EVERY_NODE_SERVES && self.catalog.version() > 0
     }
 
     /// Whether a leader is known, and some member may run a release that cannot forward commands.
     pub fn is_upgrading(&self) -> bool {
-        self.followed_term().is_some() && self.group.feature_level() < FeatureLevel::EVERY_NODE_SERVES
+        self.followed_term().is_some() && self.root_group.feature_level() < FeatureLevel::EVERY_NODE_SERVES
     }
 
     /// The current term, if another node is known to lead in it.
     pub fn followed_term(&self) -> Option<Term> {
-        let status = self.group.status();
+        let status = self.root_group.status();
         status.leader.filter(|leader| *leader != status.id).map(|_| status.term)
     }
 
     /// At the leader: the keys of the other nodes that have acknowledged entries in this term.
     pub fn responsive_followers(&self) -> Vec<Fingerprint> {
-        let status = self.group.status();
+        let status = self.root_group.status();
         let has_responded = |id| id != status.id && members::match_index(&status, id) > Some(LogIndex::ZERO);
         let responsive = status.members.iter().filter(|member| has_responded(member.id));
         responsive.filter_map(NodeInfo::from_member).map(|info| info.key).collect()

@@ -67,7 +67,7 @@ fn was_removed(node: &Node, key: &Fingerprint, request: &Value) -> bool {
     peers.removals().contains(key)
         || peers.node_id_by_key(key).is_none()
             && has_valid_proof(&request["proofs"], &peers.first_secret, [key, &peers.tls.fingerprint])
-            && members::await_committed(&node.group).is_ok_and(|status| !members::has_key(&status, key))
+            && members::await_committed(&node.root_group).is_ok_and(|status| !members::has_key(&status, key))
 }
 
 /// Checks one node and records the result.
@@ -80,7 +80,7 @@ pub(super) fn check(node: &Node, other: &NodeInfo) {
     }
     node.peers.update_peer(&other.key, |peer| peer.unreachable = result.err().map(|error| describe_failure(&error)));
     if needs_probe(node, &other.key) {
-        let term = node.group.status().term;
+        let term = node.root_group.status().term;
         if let Some(protection) = probe_client_port(&other.client_address) {
             node.peers
                 .update_peer(&other.key, |peer| (peer.protection, peer.probed_term) = (Some(protection), Some(term)));
@@ -110,7 +110,7 @@ fn exchange(node: &Node, address: &str, key: &Fingerprint) -> io::Result<()> {
         Ok(reply) => record_message(node, key, &reply),
         Err(error) if is_unknown_request(&error) => {
             node.peers.update_peer(key, |peer| peer.is_legacy = true);
-            if node.group.feature_level() > FeatureLevel::RELEASE_0_1 {
+            if node.root_group.feature_level() > FeatureLevel::RELEASE_0_1 {
                 return Err(io::Error::other("it runs release 0.1.0, which the cluster no longer accepts; upgrade it"));
             }
         }
@@ -149,7 +149,7 @@ pub(super) fn check_seed(node: &Node, address: &str) {
 /// Whether this key belongs to a legacy leader whose protection matters here and is unknown for
 /// this term.
 pub(super) fn needs_probe(node: &Node, key: &Fingerprint) -> bool {
-    let (peer, status) = (node.peers.peer(key), node.group.status());
+    let (peer, status) = (node.peers.peer(key), node.root_group.status());
     peer.is_legacy
         && peer.probed_term != Some(status.term)
         && members::leader(&status).and_then(NodeInfo::from_member).is_some_and(|leader| leader.key == *key)

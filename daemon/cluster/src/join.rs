@@ -420,7 +420,7 @@ fn apply_join_reply(
 /// At startup, notifies the other nodes if this one has a new address, role or version, or is no
 /// longer drained. Retries on a background thread until the leader has applied the update.
 pub fn announce_node_info(node: &Arc<Node>, addresses: &AdvertisedAddresses) {
-    let status = node.group.status();
+    let status = node.root_group.status();
     let Some(listed) = members::own_member(&status).and_then(NodeInfo::from_member) else { return };
     let old_host = listed.cluster_address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
     let is_address_gone = old_host
@@ -435,7 +435,7 @@ pub fn announce_node_info(node: &Arc<Node>, addresses: &AdvertisedAddresses) {
     let announce = move || {
         let info = addresses.node_info(&host.unwrap_or_else(|| await_own_host(&node)), &node.peers.tls);
         node.peers.set_own_info(info.clone());
-        let may_be_dropped = || info.slot_port.is_some() && node.group.feature_level() < FeatureLevel::GROUPS;
+        let may_be_dropped = || info.slot_port.is_some() && node.root_group.feature_level() < FeatureLevel::GROUPS;
         let must_repeat = may_be_dropped();
         while !try_update_info(&node, &info) {
             std::thread::sleep(RETRY_INTERVAL);
@@ -465,9 +465,9 @@ fn await_own_host(node: &Node) -> String {
 }
 
 fn try_update_info(node: &Node, info: &NodeInfo) -> bool {
-    let status = node.group.status();
+    let status = node.root_group.status();
     if status.leader == Some(status.id) {
-        return members::update_node_info(&*node.group, info).is_ok();
+        return members::update_node_info(&*node.root_group, info).is_ok();
     }
     let request = json!({ "want": "move", "about": info.to_json() });
     node.peers.others().iter().any(|(_, other)| node.peers.call(other, &request).is_ok())

@@ -40,7 +40,7 @@ pub fn best_successor(status: &RaftStatus, failover: Duration) -> Option<&Member
 
 /// Starts a leadership transfer to the named node.
 pub fn start_by_name(node: &Arc<Node>, name: &str) -> Result<(), String> {
-    let status = node.group.status();
+    let status = node.root_group.status();
     let successor = members::find(&status, name)?;
     if successor.id == status.id {
         return Err(ALREADY_THE_LEADER.to_owned());
@@ -72,16 +72,16 @@ pub fn start(node: &Arc<Node>, successor: ReplicaId) -> Result<(), String> {
 /// The caller holds [`Node::operator_lock`], so the other voters remain. Either one of them
 /// responds, or the leader steps down for lack of a quorum.
 pub fn run(node: &Node, successor: ReplicaId) {
-    let status = node.group.status();
+    let status = node.root_group.status();
     let is_voter = |member: &Member| member.id == successor && member.is_voter;
     if status.leader != Some(status.id) || !status.members.iter().any(is_voter) {
         return;
     }
     node.release_clients(status.term);
     let mut successor = Some(successor);
-    while node.group.transfer_leadership(status.term, successor).is_err() {
+    while node.root_group.transfer_leadership(status.term, successor).is_err() {
         std::thread::sleep(RETRY_INTERVAL);
-        let current = node.group.status();
+        let current = node.root_group.status();
         if current.term != status.term || current.leader != Some(current.id) {
             return;
         }

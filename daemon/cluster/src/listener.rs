@@ -104,7 +104,7 @@ fn handle_request(
         Some("frames") => {
             // A follower may have missed the change that added the sender. A leader has the latest
             // member list.
-            let status = node.group.status();
+            let status = node.root_group.status();
             let is_unlisted_member = || status.leader != Some(status.id) && node.peers.trusts(key, request);
             let from = node.peers.node_id_by_key(key).or_else(|| is_unlisted_member().then(|| node.peers.alias(key)));
             let Some(from) = from else { return refuse(&mut stream, NOT_A_MEMBER) };
@@ -127,9 +127,9 @@ fn handle_request(
         Some("move") => {
             let info = request.get("about").and_then(NodeInfo::from_json).filter(|info| info.key == *key);
             info.iter().for_each(|info| node.peers.record_address(info.clone()));
-            let status = node.group.status();
+            let status = node.root_group.status();
             let moved = match info {
-                Some(info) if status.leader == Some(status.id) => members::update_node_info(&*node.group, &info),
+                Some(info) if status.leader == Some(status.id) => members::update_node_info(&*node.root_group, &info),
                 _ => Err("this node is not the leader".to_owned()),
             };
             protocol::write_message(&mut stream, &moved.map_or_else(|reason| json!({ "wait": reason }), |()| json!({})))
@@ -194,14 +194,14 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
     if let Some(missing) = node.missing_shares() {
         return Err(json!({ "wait": missing }));
     }
-    let (status, wait) = (node.group.status(), || json!({ "wait": "the cluster has no leader" }));
+    let (status, wait) = (node.root_group.status(), || json!({ "wait": "the cluster has no leader" }));
     let leader = members::leader(&status).ok_or_else(wait)?;
     if leader.id != status.id {
         let leader = NodeInfo::from_member(leader).ok_or_else(wait)?;
         return Ok((None, json!({ "ask": leader.to_json() })));
     }
     let client = node.client().ok_or_else(wait)?;
-    let (algorithm, level) = (node.group.algorithm(), node.group.feature_level());
+    let (algorithm, level) = (node.root_group.algorithm(), node.root_group.feature_level());
     if request["feature_level"].as_u64().unwrap_or(0) < level.0.into() {
         let cause = format!("this node's release is too old for the cluster, which uses {algorithm}: upgrade the node");
         return Err(json!({ "refused": cause }));

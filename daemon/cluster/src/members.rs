@@ -74,11 +74,11 @@ pub fn await_committed(group: &RaftNode) -> Result<RaftStatus, String> {
 /// Waits for all of them, for at most one failover timeout. An earlier response is not enough,
 /// because that node may have just been stopped.
 pub fn await_caught_up(node: &Node) -> Result<(RaftStatus, Vec<ReplicaId>), Refusal> {
-    let (started_at, initial) = (Instant::now(), node.group.status());
+    let (started_at, initial) = (Instant::now(), node.root_group.status());
     // The read index request sends a heartbeat immediately. The responses show up in the status.
-    drop(node.group.read_index(initial.term));
+    drop(node.root_group.read_index(initial.term));
     loop {
-        let (waited, status) = (started_at.elapsed(), node.group.status());
+        let (waited, status) = (started_at.elapsed(), node.root_group.status());
         let (timed_out, is_committed) =
             (waited > ACK_WAIT_MIN.max(node.failover), status.commit_index >= initial.log_range.1);
         if status.term != initial.term || status.leader != Some(status.id) || timed_out && !is_committed {

@@ -92,11 +92,11 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
         leader: None,
         leaderless: None,
         leaderless_groups: BTreeMap::new(),
-        members: roles(&node.group.status()),
+        members: roles(&node.root_group.status()),
     };
     let run = move || {
         loop {
-            let status = monitor.node.group.status();
+            let status = monitor.node.root_group.status();
             monitor.start_checks(&status);
             monitor.log_members(&status);
             monitor.log_problems(&status);

@@ -85,14 +85,14 @@ pub struct NodeConfig {
 }
 
 pub struct Node {
-    /// The root group, of which every node is a member.
-    pub group: Arc<GroupNode>,
+    /// Every node is a member. Once the cluster has grown, its state says nothing about any key.
+    pub root_group: Arc<GroupNode>,
     pub groups: Arc<Groups>,
     pub(super) environment: Arc<NodeEnvironment>,
     pub peers: Arc<PeerDirectory>,
     pub catalog: Arc<Catalog>,
     pub links: Arc<PeerLinks>,
-    pub reads: Arc<ReplicaReads>,
+    pub root_reads: Arc<ReplicaReads>,
     pub shared_secret: Option<SharedSecret>,
     pub failover: Duration,
     pub chaos: Arc<Chaos>,
@@ -213,13 +213,13 @@ impl Node {
         let (group, reads) = (Arc::clone(&groups.root.raft), Arc::clone(&groups.root.reads));
         let _ = peer_directory.group.set(Arc::clone(&group));
         let node = Arc::new_cyclic(|this| Node {
-            group,
+            root_group: group,
             groups,
             environment,
             peers: peer_directory,
             catalog,
             links,
-            reads,
+            root_reads: reads,
             shared_secret,
             failover,
             chaos,
@@ -248,7 +248,7 @@ impl Node {
     pub fn start_serving(&self, client: Client, release: ReleaseClients) {
         let mut slot = self.release.lock();
         *self.client.lock() = Some(client);
-        *slot = Some((self.group.status().term, release));
+        *slot = Some((self.root_group.status().term, release));
     }
 
     /// Records that this node no longer serves clients. Waits for a release in progress.
@@ -273,7 +273,7 @@ impl Node {
     /// Allocates a node id that no other node has.
     pub fn next_node_id(&self) -> NodeId {
         let mut last = self.last_node_id.lock();
-        let known = self.group.status().members.iter().map(|member| member.node).max();
+        let known = self.root_group.status().members.iter().map(|member| member.node).max();
         last.0 = known.map_or(last.0, |known| known.0.max(last.0)).saturating_add(1);
         *last
     }
@@ -299,7 +299,7 @@ impl Node {
         stream: IncomingStream,
         transfer: Arc<SnapshotTransfer>,
     ) -> Result<(), Error> {
-        let group = Arc::clone(&self.group) as Arc<dyn RaftGroup>;
+        let group = Arc::clone(&self.root_group) as Arc<dyn RaftGroup>;
         let (sender, receiver) = mpsc::sync_channel(1);
         let thread = self.machine.start_thread("corering-give", move |executor| {
             Box::pin(async move {
@@ -366,7 +366,7 @@ impl Node {
     /// The leader that serves clients now. Also `None` while it is unknown whether the leader meets
     /// this node's [`Protection`].
     pub fn leader(&self) -> Option<Upstream> {
-        let status = self.group.status();
+        let status = self.root_group.status();
         let leader = members::leader(&status)?;
         let (number, info) = (leader.node.0, NodeInfo::from_member(leader)?);
         if leader.id == status.id {
@@ -389,14 +389,14 @@ impl Cluster for Node {
     }
 
     fn report(&self) -> ClusterReport {
-        let mut status = self.group.status();
+        let mut status = self.root_group.status();
         let running = |(node, address, transfer): &(NodeId, String, Weak<SnapshotTransfer>)| {
             let TransferProgress { bytes_done, bytes_total } = transfer.upgrade()?.progress();
             Some(TransferReport { number: node.0, address: address.clone(), bytes_done, bytes_total })
         };
         let transfers: Vec<_> = self.transfers.lock().iter().filter_map(running).collect();
         let problems = monitor::problems(self, &status);
-        let quarantine = self.group.quarantine_cause().map(|cause| {
+        let quarantine = self.root_group.quarantine_cause().map(|cause| {
             format!(
                 "this node does not vote and will be rebuilt from a snapshot once the others have a leader: {cause}"
             )
@@ -404,7 +404,7 @@ impl Cluster for Node {
         let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::Unreachable);
         unreachable.clone().for_each(|(node, _)| members::mark_unresponsive(&mut status, *node));
         let rebuilds = members::discount_rebuilt_voters(&mut status, &transfers);
-        let incoming = self.group.incoming_voters();
+        let incoming = self.root_group.incoming_voters();
         status.members.iter_mut().for_each(|member| member.is_voter &= !incoming.contains(&member.id));
         let mut report = members::report(&status, transfers);
         if quarantine.is_some() {
@@ -415,10 +415,10 @@ impl Cluster for Node {
                 .filter(|node| node.id == report.own_id)
                 .for_each(|own| own.role = NodeRole::Learner);
         }
-        let is_upgrading = status.leader == Some(status.id) && self.group.feature_level() < FeatureLevel::RAFT_RS;
+        let is_upgrading = status.leader == Some(status.id) && self.root_group.feature_level() < FeatureLevel::RAFT_RS;
         let upgrade = is_upgrading.then(|| UPGRADE_IN_PROGRESS.to_owned());
         report = ClusterReport {
-            algorithm: self.group.algorithm(),
+            algorithm: self.root_group.algorithm(),
             unreachable: unreachable.map(|(node, _)| node.0).collect(),
             warnings: problems.into_values().chain(rebuilds).chain(quarantine).chain(upgrade).collect(),
             ..report
@@ -447,21 +447,21 @@ impl Cluster for Node {
     }
 
     fn invite(&self) -> String {
-        let own = members::own_member(&self.group.status()).and_then(NodeInfo::from_member);
+        let own = members::own_member(&self.root_group.status()).and_then(NodeInfo::from_member);
         let secret = *self.peers.removals().latest_secret(&self.peers.first_secret);
         invite(&own.map_or_else(String::new, |info| info.cluster_address), &self.peers.tls.fingerprint, &secret)
     }
 
-    fn raft_status(&self) -> RaftStatus {
-        self.group.status()
+    fn raft_status(&self, group: GroupId) -> Option<RaftStatus> {
+        Some(self.groups.replica(group)?.raft.status())
     }
 
     fn groups(&self) -> &Arc<Groups> {
         &self.groups
     }
 
-    fn reads(&self) -> &ReplicaReads {
-        &self.reads
+    fn root_reads(&self) -> &ReplicaReads {
+        &self.root_reads
     }
 
     fn transfer_leadership(&self, node: &str) -> Result<(), String> {
@@ -480,7 +480,7 @@ impl Cluster for Node {
     fn has_address(&self, ip: IpAddr) -> bool {
         // Trusting a node that relays any client would bypass this node's protected mode.
         let is_trusted = |info: &NodeInfo| !self.peers.peer(&info.key).protection.is_some_and(Protection::is_public);
-        members::has_address(&self.group.status(), ip, is_trusted)
+        members::has_address(&self.root_group.status(), ip, is_trusted)
     }
 }
 

@@ -30,7 +30,7 @@ fn check_quorum(members: &Members, caught_up: &[ReplicaId], target: &Member) -> 
 
 /// Removes the named node. The caller holds [`Node::operator_lock`].
 pub(super) fn remove(node: &Node, name: &str) -> Result<(), String> {
-    let status = node.group.status();
+    let status = node.root_group.status();
     let id = members::find(&status, name)?.id;
     if id == status.id {
         return Err("that node is the leader: transfer leadership first (`corering cluster lead`)".to_owned());
@@ -39,7 +39,7 @@ pub(super) fn remove(node: &Node, name: &str) -> Result<(), String> {
         members::await_caught_up(node).map_err(|(Refusal::Wait(reason) | Refusal::Refused(reason))| reason)?;
     // After that wait, a node that has just died has been silent for a failover timeout.
     super::groups::commands::check_removal(node, members::find(&status, name)?)?;
-    members::change_members(&*node.group, |status| {
+    members::change_members(&*node.root_group, |status| {
         if let Some(target) = status.members.iter().find(|member| member.id == id) {
             check_quorum(&status.members, &caught_up, target)?;
         }
@@ -47,7 +47,7 @@ pub(super) fn remove(node: &Node, name: &str) -> Result<(), String> {
     })?;
     let Some(info) = NodeInfo::from_member(members::find(&status, name)?) else { return Ok(()) };
     let unrecorded = |reason: String| format!("the node was removed, but its key could not be revoked: {reason}");
-    let committed = || members::await_committed(&node.group);
+    let committed = || members::await_committed(&node.root_group);
     // The leader may promote a spare learner meanwhile.
     let status = committed().or_else(|_| committed()).map_err(unrecorded)?;
     // A node that is being rebuilt is listed twice.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use corering_engine::backup::{BackupReport, ClusterBackupOptions};
 use corering_engine::raft::{Algorithm, RaftStatus};
 use corering_engine::replication::ReplicaReads;
-use corering_groups::{Groups, Task};
+use corering_groups::{GroupId, Groups, Task};
 
 use crate::catalog::Catalog;
 use crate::groups::status::{GroupReport, GroupTotals};
@@ -130,10 +130,10 @@ pub trait Cluster: Send + Sync {
     fn note_backup(&self);
     /// Creates an invitation for `--join`.
     fn invite(&self) -> String;
-    /// The part of the report that is cheap to get.
-    fn raft_status(&self) -> RaftStatus;
-    /// Reads from this node's replica while it follows.
-    fn reads(&self) -> &ReplicaReads;
+    /// The state of this node's replica of a group, if it runs one.
+    fn raft_status(&self, group: GroupId) -> Option<RaftStatus>;
+    /// Reads from this node's replica of the root group while it follows.
+    fn root_reads(&self) -> &ReplicaReads;
     /// Transfers leadership to the named node.
     fn transfer_leadership(&self, node: &str) -> Result<(), String>;
     /// Removes the named node from the cluster.

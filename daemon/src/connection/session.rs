@@ -48,7 +48,7 @@ use super::subscriptions::Subscriptions;
 use super::thread::ServerThread;
 use super::transactions::Transactions;
 use super::watches::Watches;
-use crate::connection::forwarding::unsynced::UnsyncedWrites;
+use crate::connection::forwarding::unsynced::{UnsyncedWrites, UsedGroups};
 use crate::connection::handle::Connection;
 use crate::connection::stats::command_times::slow_threshold_ns;
 
@@ -76,6 +76,7 @@ pub struct MigratedSession {
     caching: Option<Caching>,
     read_level: ReadLevel,
     pub unsynced: UnsyncedWrites,
+    pub used_groups: UsedGroups,
 }
 
 pub struct Session {
@@ -200,6 +201,7 @@ impl Session {
             caching: self.caching.take(),
             read_level: self.read_level,
             unsynced: UnsyncedWrites::default(),
+            used_groups: UsedGroups::default(),
             keyspace: self.executor.ctx.keyspace,
             protocol: self.executor.ctx.protocol,
             login: self.login.clone(),

@@ -248,7 +248,7 @@ impl AdminService {
 
 /// At the leader: runs a command that a follower has forwarded.
 pub fn run_forwarded(node: &Node, request: &Value) -> Value {
-    let status = node.group.status();
+    let status = node.root_group.status();
     if status.leader != Some(status.id) || node.client().is_none() {
         return json!({ "wait": "it is no longer the leader" });
     }

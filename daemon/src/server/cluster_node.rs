@@ -157,7 +157,7 @@ fn start_threads(program: &mut ProcessState, node: &Arc<Node>) -> Result<(NodeTh
     let count = options.shards.or(options.new_shards).unwrap_or(1);
     let sockets = Sockets::bind_for_node(&program.listen_settings(), count)?;
     program.identity.port = sockets.port;
-    let clock = node.group.clock().unwrap_or_else(|| node.machine.clock());
+    let clock = node.root_group.clock().unwrap_or_else(|| node.machine.clock());
     let engine = Engine::placeholder(Arc::clone(&node.machine) as _, clock);
     let shared = program.new_server(engine, count, Some(Arc::clone(node) as Arc<dyn Cluster>));
     let addresses = sockets.addresses.join(", ");
@@ -193,7 +193,7 @@ impl NodeLoop<'_> {
     /// Transfers leadership before the process exits. Returns false if this node is still the
     /// leader.
     fn transfer_before_exit(&self, service: &Service) -> bool {
-        let (group, failover) = (&self.node.group, self.node.failover);
+        let (group, failover) = (&self.node.root_group, self.node.failover);
         let status = group.status();
         if status.leader == Some(status.id) {
             let Some(successor) = leadership_transfer::best_successor(&status, failover) else { return false };

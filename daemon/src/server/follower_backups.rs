@@ -23,7 +23,7 @@ pub struct FollowerBackups(Option<BackupServer>);
 
 impl FollowerBackups {
     pub fn start(dir: &Path, node: &Arc<Node>) -> io::Result<FollowerBackups> {
-        let reads = Arc::clone(&node.reads);
+        let reads = Arc::clone(&node.root_reads);
         backups::serve_from(dir, Arc::new(move || caught_up_engine(&reads)), Some(Arc::clone(node) as _))
             .map(Some)
             .map(FollowerBackups)

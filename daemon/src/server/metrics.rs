@@ -169,7 +169,7 @@ fn render(sources: &MetricSources) -> Option<String> {
         write_cluster(&node.report(), &mut text);
         let ahead =
             "Offset of this machine's clock from the cluster time that is used for key expiry; positive if ahead.";
-        text.single("corering_cluster_clock_ahead_seconds", GAUGE, ahead, node.group.clock_skew_ms() as f64 / 1e3);
+        text.single("corering_cluster_clock_ahead_seconds", GAUGE, ahead, node.root_group.clock_skew_ms() as f64 / 1e3);
         if node.chaos.is_allowed {
             write_chaos(&node.chaos, &mut text);
         }

@@ -17,7 +17,7 @@ pub fn gauges(follower: Option<&Node>, transfer: Option<&SnapshotTransfer>) -> V
         gauges.push(("corering_cluster_snapshot_bytes", "Expected size of the snapshot.", total));
     }
     if let Some(node) = follower {
-        let leader = members::leader(&node.group.status()).and_then(NodeInfo::from_member);
+        let leader = members::leader(&node.root_group.status()).and_then(NodeInfo::from_member);
         let refuses = leader.is_none_or(|leader| node.peers.peer(&leader.key).refuses_writes);
         let help = "1 while the leader rejects writes because a disk is full, or no leader is known.";
         gauges.push(("corering_refuses_writes", help, refuses.into()));

@@ -1,6 +1,6 @@
 //! What a cluster with several groups says and serves while a part of it has failed.
 
-use crate::cluster_groups::{admin, expect};
+use crate::cluster_groups::{admin, expect, text};
 use crate::common::cluster::Cluster;
 use crate::common::{Client, until};
 use crate::group_operations::{await_status, first_node, join, tool};
@@ -32,4 +32,33 @@ fn an_outdated_node_cannot_make_itself_the_only_voter_beside_newer_replicas() {
     cluster.start(2, &[]);
     until("the write is there", || !Client::connect(cluster.port(2)).cmd("MGET a b").is_error());
     expect(&mut Client::connect(cluster.port(2)), "MGET a b => new new");
+}
+
+/// Leaves group 8192 with one replica, on node 0. All nodes run.
+fn lose_the_quorum_of_a(cluster: &mut Cluster) {
+    (1..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    (1..3).for_each(|node| std::fs::remove_dir_all(cluster.dir(node).join("groups/08192")).unwrap());
+    (1..3).for_each(|node| cluster.start(node, &[]));
+    await_status(cluster, "group 8192 has no leader");
+    until("the other group serves", || !Client::connect(cluster.port(0)).cmd("GET b").is_error());
+}
+
+#[test]
+fn wait_and_since_go_by_the_groups_of_the_keys() {
+    let mut cluster = two_groups(&[]);
+    for (node, key) in (0..3).flat_map(|node| [(node, "a"), (node, "b")]) {
+        let lines = format!("SET {key} 1 => OK\nWAIT 2 0 => 2\nWAITAOF 1 2 0 => 1 2");
+        expect(&mut Client::connect(cluster.port(node)), &lines);
+    }
+    let mut client = Client::connect(cluster.port(0));
+    expect(&mut client, "MSET a 2 b 2 => OK");
+    let version = client.integer("READ.VERSION");
+    cluster.nodes[2].take().unwrap().kill();
+    until("the others have the write", || text(&client.cmd("WAIT 2 200")) == "1");
+
+    // A node without a leader cannot know whether it has a version.
+    cluster.nodes[1].take().unwrap().kill();
+    await_status(&cluster, "(2 of 2 groups)");
+    until("the replica serves", || text(&client.cmd("READ ANY GET a")) == "2");
+    expect(&mut client, &format!("READ SINCE {version} GET a => CLUSTERDOWN…\nREAD SINCE 1 GET a => CLUSTERDOWN…"));
 }

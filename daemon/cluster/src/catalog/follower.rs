@@ -39,7 +39,7 @@ pub fn run(node: &Node) {
 
 /// Connects to the leader, if that is another node.
 pub fn connect(node: &Node, purpose: &str) -> io::Result<OutgoingStream> {
-    let status = node.group.status();
+    let status = node.root_group.status();
     let leader = members::leader(&status).filter(|leader| leader.id != status.id).and_then(NodeInfo::from_member);
     let leader = node.peers.with_current_address(leader.ok_or(io::ErrorKind::NotConnected)?);
     let mut stream = node.peers.connect(&leader.cluster_address, &leader.key, CONNECT_TIMEOUT)?;
@@ -51,12 +51,12 @@ pub fn connect(node: &Node, purpose: &str) -> io::Result<OutgoingStream> {
 /// Waits for the start of a reply. Gives up as soon as the term changes, because a leader whose
 /// machine has stopped does not close its connections.
 pub fn await_reply(node: &Node, stream: &OutgoingStream, deadline: Instant) -> io::Result<()> {
-    let (socket, term) = (stream.get_ref(), node.group.status().term);
+    let (socket, term) = (stream.get_ref(), node.root_group.status().term);
     let timeout = socket.read_timeout()?;
     socket.set_read_timeout(Some(POLL_INTERVAL))?;
     while let Err(error) = socket.peek(&mut [0]) {
         let is_silent = matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted);
-        if !is_silent || node.group.status().term != term || Instant::now() > deadline {
+        if !is_silent || node.root_group.status().term != term || Instant::now() > deadline {
             return Err(error);
         }
     }
@@ -64,11 +64,11 @@ pub fn await_reply(node: &Node, stream: &OutgoingStream, deadline: Instant) -> i
 }
 
 fn follow(node: &Node) -> io::Result<()> {
-    let term = node.group.status().term;
+    let term = node.root_group.status().term;
     let mut stream = connect(node, "follow")?;
     // `known` was the leader's latest version at some moment after `known_at`.
     let (mut known, mut known_at) = (Arc::<Snapshot>::default(), Instant::now());
-    while node.group.status().term == term {
+    while node.root_group.status().term == term {
         let polled_at = Instant::now();
         write_message(&mut stream, &json!({}))?;
         await_reply(node, &stream, polled_at + 5 * INSTALL_TIMEOUT)?;

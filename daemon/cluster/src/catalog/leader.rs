@@ -55,7 +55,7 @@ pub(super) fn create_if_ready(node: &Node, client: &Client) -> Result<(), Error>
     let catalog = &node.catalog;
     let _writer = catalog.leader.writer.lock();
     if catalog.version() > 0
-        || node.group.feature_level() < FeatureLevel::EVERY_NODE_SERVES
+        || node.root_group.feature_level() < FeatureLevel::EVERY_NODE_SERVES
         || may_weaken_another_node(node)
         || catalog.leader.local_changes.lock().take_if(|permit| Arc::strong_count(&permit.0) == 1).is_none()
     {
@@ -93,7 +93,7 @@ pub(super) fn handle_proposal(node: &Node, proposal: &Proposal) -> Answer {
     let catalog = &node.catalog;
     let _writer = catalog.leader.writer.lock();
     // In this order: an engine serves only after its catalog was loaded.
-    let (term, client, current) = (node.group.status().term, node.client(), catalog.current());
+    let (term, client, current) = (node.root_group.status().term, node.client(), catalog.current());
     let Some(client) = client.filter(|_| current.version > 0) else { return Answer::NotLeader };
     match current.decide(proposal) {
         Decision::Outdated => return Answer::Outdated(current.version),
@@ -101,7 +101,7 @@ pub(super) fn handle_proposal(node: &Node, proposal: &Proposal) -> Answer {
             return Answer::Failed("ERR the script cache is full; free it with SCRIPT FLUSH".to_owned());
         }
         // A deposed leader cannot know that there is nothing to change.
-        Decision::Unchanged if block_on(node.group.read_index(term)).is_err() => return Answer::NotLeader,
+        Decision::Unchanged if block_on(node.root_group.read_index(term)).is_err() => return Answer::NotLeader,
         Decision::Unchanged => {}
         Decision::Commit(next) => match store::commit(&client, catalog.cluster_id(), &current, &next) {
             Ok(()) => catalog.install(Arc::new(next), Arrival::InTime),
@@ -117,7 +117,7 @@ pub(super) fn handle_proposal(node: &Node, proposal: &Proposal) -> Answer {
 fn await_followers(node: &Node, version: u64) {
     let (state, deadline) = (&node.catalog.leader, Instant::now() + INSTALL_TIMEOUT);
     while Instant::now() < deadline {
-        let status = node.group.status();
+        let status = node.root_group.status();
         let own = members::own_member(&status).map(|own| own.node);
         let mut installed = state.installed.lock();
         let is_settled = status.members.iter().all(|member| match installed.get(&member.node) {
@@ -144,7 +144,7 @@ pub fn serve(node: &Node, key: &Fingerprint, request: &Value, stream: &mut Incom
         let proposal = Proposal::from_json(from.0, &read_long_message(stream)?).ok_or(io::ErrorKind::InvalidData)?;
         return write_message(stream, &handle_proposal(node, &proposal).to_json());
     }
-    let (catalog, term, mut sent) = (&node.catalog, node.group.status().term, Arc::<Snapshot>::default());
+    let (catalog, term, mut sent) = (&node.catalog, node.root_group.status().term, Arc::<Snapshot>::default());
     loop {
         // A poll acknowledges the previous reply.
         read_message(stream)?;
@@ -154,7 +154,7 @@ pub fn serve(node: &Node, key: &Fingerprint, request: &Value, stream: &mut Incom
             return Ok(());
         }
         let next = catalog.await_version(sent.version + 1, POLL_INTERVAL);
-        if member().is_none() || node.group.status().term != term {
+        if member().is_none() || node.root_group.status().term != term {
             return Ok(());
         }
         write_message(stream, &if next.version == sent.version { Value::Null } else { next.to_json(&sent) })?;

@@ -62,7 +62,7 @@ fn pick_fault(status: &RaftStatus, command: &Value) -> Result<Fault, String> {
 /// Asks a node to record a fault. With `None`, only checks whether it would.
 fn notify_member(node: &Node, member: &Member, fault: Option<&Fault>) -> Result<(), Refusal> {
     let result = match NodeInfo::from_member(member) {
-        _ if member.id == node.group.status().id => node.chaos.record(fault),
+        _ if member.id == node.root_group.status().id => node.chaos.record(fault),
         Some(info) => {
             let request = json!({ "want": "fault", "fault": fault.copied().map(Fault::to_json) });
             node.peers.call(&info, &request).map(drop).map_err(Refusal::from)
@@ -87,7 +87,7 @@ pub(super) fn handle_notification(node: &Node, request: &Value) -> Result<Option
 
 /// Injects a recorded fault if it targets this node.
 pub(super) fn inject(node: &Arc<Node>, fault: &Fault) {
-    let status = node.group.status();
+    let status = node.root_group.status();
     if !status.members.iter().any(|member| member.id == status.id && member.node == fault.node) {
         return;
     }

@@ -72,7 +72,7 @@ fn grow(node: &Node) -> Result<String, Refusal> {
     let groups = &node.groups;
     if !groups.is_grown() {
         // Both follow shortly after the start or the upgrade of a cluster.
-        if node.group.feature_level() < FeatureLevel::GROUPS {
+        if node.root_group.feature_level() < FeatureLevel::GROUPS {
             return Err(Refusal::Wait("all nodes must respond, and run a release that supports groups".to_owned()));
         }
         if !node.may_forward() {
@@ -176,7 +176,7 @@ fn back_up(node: &Node, options: ClusterBackupOptions) -> Result<String, Refusal
 
 /// Checks that every group keeps a quorum without a node.
 fn check_quorums(node: &Node, leaving: NodeId) -> Result<(), String> {
-    let (view, members) = (node.groups.view(), node.group.status().members);
+    let (view, members) = (node.groups.view(), node.root_group.status().members);
     let stays = |voter: &&NodeId| {
         let is_drained = members.iter().any(|member| member.node == **voter && is_drained(member));
         **voter != leaving && !is_drained && node.groups.is_reporting(&view, **voter)
@@ -198,7 +198,7 @@ fn will_leave(drained: NodeId, voters: &[NodeId], active: &[NodeId], replicas: u
 
 /// Drains a node in the root group, then waits until the others have taken over all that they can.
 pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
-    let (groups, status) = (&node.groups, node.group.status());
+    let (groups, status) = (&node.groups, node.root_group.status());
     if !groups.is_grown() {
         return crate::drain::drain(node, name);
     }
@@ -231,7 +231,8 @@ pub(crate) fn check_removal(node: &Node, member: &Member) -> Result<(), String> 
     }
     let (view, leaving) = (node.groups.view(), member.node);
     // A node that has just died cannot be drained, although its last report still counts.
-    let is_heard = node.group.last_heard().iter().any(|(id, silence)| *id == member.id && *silence < node.failover);
+    let is_heard =
+        node.root_group.last_heard().iter().any(|(id, silence)| *id == member.id && *silence < node.failover);
     if view.replica_count(leaving) > 0 && is_heard && node.groups.is_reporting(&view, leaving) {
         let layout = node.groups.layout(&view);
         let others = layout.nodes.iter().filter(|(other, it)| **other != leaving && it.state != NodeState::Leaving);

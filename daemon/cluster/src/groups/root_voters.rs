@@ -14,14 +14,14 @@ use crate::{leadership_transfer, members};
 /// The replacement that is due, at the root group's leader of a cluster that has grown.
 pub fn next_step(node: &Node) -> Option<Move> {
     node.groups.root.leader().filter(|_| node.groups.is_grown())?;
-    let voters = node.group.status().members.iter().filter(|it| it.is_voter).map(|it| it.node).collect();
+    let voters = node.root_group.status().members.iter().filter(|it| it.is_voter).map(|it| it.node).collect();
     node.groups.layout(&node.groups.view()).next_root_voter(voters)
 }
 
 /// Starts the next replacement. After `None`, a later call tries again.
 pub fn improve(node: &Arc<Node>) -> Option<()> {
     let _guard = node.operator_lock.try_lock()?;
-    let step = next_step(node).filter(|_| !node.group.is_changing_members())?;
+    let step = next_step(node).filter(|_| !node.root_group.is_changing_members())?;
     let (from, (status, caught_up)) = (step.from?, members::await_caught_up(node).ok()?);
     let new = status.members.iter().find(|it| it.node == step.to && !it.is_voter && caught_up.contains(&it.id))?;
     let old = status.members.iter().find(|it| it.node == from && it.is_voter)?;
@@ -34,7 +34,7 @@ pub fn improve(node: &Arc<Node>) -> Option<()> {
     if old.id == status.id {
         return leadership_transfer::start(node, leadership_transfer::best_successor(&status, node.failover)?.id).ok();
     }
-    node.group.change_members(&status, next).ok()?;
+    node.root_group.change_members(&status, next).ok()?;
     tracing::info!("balancing: node {} replaces node {from} as a voter of the root group", step.to);
     Some(())
 }

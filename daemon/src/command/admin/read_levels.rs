@@ -81,8 +81,9 @@ fn read<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
 /// Asynchronous, so that it follows the connection's earlier writes.
 fn version<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let version = session.client().view()?.version();
-        session.reply().integer(version.0.cast_signed());
+        // A follower that has missed the growth of the cluster can have the root group's last version.
+        let version = session.client().view()?.version().0 + u64::from(session.client().slots().is_some());
+        session.reply().integer(version.cast_signed());
         Ok(())
     })
 }

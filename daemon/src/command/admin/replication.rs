@@ -12,6 +12,7 @@ use corering_engine::Error;
 use corering_engine::raft::{LogIndex, RaftStatus};
 use corering_engine::runtime::LocalFuture;
 use corering_exec::errors::{CommandError, CommandResult};
+use corering_groups::GroupId;
 use corering_resp::Request;
 use corering_types::args::integer;
 use futures_lite::future;
@@ -125,12 +126,11 @@ async fn wait_until_durable(
         return Ok(Some(DurableAt { local: 1, followers: 0 }));
     };
     let is_in_exec = session.info().is_running("exec");
-    let (entry, mut interval) = (cluster.raft_status().commit_index, POLL_MIN);
+    let group = session.shared().group.as_ref().map_or(GroupId::ROOT, |leader| leader.group);
+    let status_as_leader = || cluster.raft_status(group).filter(|it| it.leader == Some(it.id)).ok_or(Error::Closed);
+    let (entry, mut interval) = (status_as_leader()?.commit_index, POLL_MIN);
     loop {
-        let status = cluster.raft_status();
-        if status.leader != Some(status.id) {
-            return Err(Error::Closed.into());
-        }
+        let status = status_as_leader()?;
         let durable = DurableAt::of(&status, entry);
         let followers = wanted.followers.min(status.match_indexes.len() as i64);
         let is_enough = durable.local >= wanted.local && durable.followers >= followers;

@@ -1,6 +1,18 @@
-//! Tracks whether a failover may have lost writes that a connection had acknowledged below `sync`.
+//! What `WAIT` must know about a connection's writes: which groups have them, and whether a failover
+//! may have lost some that were acknowledged below `sync`.
+
+use std::collections::BTreeSet;
 
 use corering_engine::raft::Term;
+use corering_groups::GroupId;
+
+/// The data groups that may have writes of a connection.
+#[derive(Clone, Default, Debug)]
+pub struct UsedGroups {
+    pub known: BTreeSet<GroupId>,
+    /// A coordinator may have passed writes on to any other group.
+    pub may_be_any: bool,
+}
 
 #[derive(Clone, Copy, Default, Debug)]
 pub struct UnsyncedWrites {

@@ -21,6 +21,7 @@ use crate::command::script::error_in;
 use crate::command::spec::Flags;
 use crate::command::table;
 use crate::connection::forwarding::batch::Batch;
+use crate::connection::forwarding::unsynced::UsedGroups;
 use crate::connection::registry::ClientFlags;
 
 /// Tells a cursor over groups from one that was issued before the cluster grew.
@@ -81,11 +82,7 @@ impl Routing<'_> {
             "randomkey" => self.random_key(request).await?,
             "watch" => self.watch(request).await?,
             "migrate" => return self.migrate(request).await,
-            "wait" | "waitaof" if !self.router.forwarders.all.is_empty() => {
-                let replies = self.ask_each(self.router.forwarders.all.keys().copied().collect(), request).await?;
-                // The counts have one digit, so the encodings are ordered like them.
-                self.session.reply().raw(&replies.into_iter().min().unwrap_or_default());
-            }
+            "wait" | "waitaof" => return self.wait(request).await,
             "key.watch" => self.start_watch(request).await?,
             "key.unwatch" => self.end_watches(request).await?,
             "key.progress" => self.report_progress(request).await?,
@@ -155,12 +152,32 @@ impl Routing<'_> {
         Ok(replies)
     }
 
-    async fn ask_each(&mut self, groups: Vec<GroupId>, request: Request<'_>) -> Result<Vec<Vec<u8>>, CommandError> {
-        let mut replies = Vec::new();
-        for group in groups {
-            replies.push(self.ask(group, request).await?.0);
+    /// Replies with the lowest counts of the groups that the connection has used. Returns false if
+    /// there are none.
+    async fn wait(&mut self, request: Request<'_>) -> Result<bool, CommandError> {
+        let (UsedGroups { mut known, may_be_any }, mut slot) = (self.router.used_groups(), 0);
+        while may_be_any && slot < SLOTS {
+            let slots = self.range_of(slot).await?;
+            known.insert(GroupId::of(slots));
+            slot = slots.end();
         }
-        Ok(replies)
+        let (mut args, mut lowest) = (Vec::from_iter(request.iter().map(<[u8]>::to_vec)), Vec::new());
+        for group in known {
+            let reply = decode(&self.ask(group, OwnedRequest::from_args(&args).request()).await?.0);
+            let counts = reply.as_array().unwrap_or(std::slice::from_ref(&reply));
+            lowest.resize(counts.len(), i64::MAX);
+            for ((lowest, count), wanted) in lowest.iter_mut().zip(counts).zip(&mut args[1..]) {
+                *lowest = count.as_integer().unwrap_or(0).min(*lowest);
+                // Otherwise each group would wait the whole timeout for the same dead node.
+                *wanted = parse_i64(wanted).unwrap_or(0).min(*lowest).to_string().into_bytes();
+            }
+        }
+        let mut reply = self.session.reply();
+        if lowest.len() > 1 {
+            reply.array(lowest.len());
+        }
+        lowest.iter().for_each(|count| reply.integer(*count));
+        Ok(!lowest.is_empty())
     }
 
     /// Passes on the first group's reply that is wanted, or else a refusal to kill a script. Returns

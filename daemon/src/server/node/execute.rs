@@ -203,7 +203,7 @@ pub fn reach_of(session: &Session, batch: &Batch, position: u16) -> Reach {
     full_reach(session, batch, position).of_coordinator(batch.commands.get(position.into()))
 }
 
-fn full_reach(session: &Session, batch: &Batch, position: u16) -> Reach {
+pub fn full_reach(session: &Session, batch: &Batch, position: u16) -> Reach {
     match &batch.queued {
         Some(queued) => Reach::of_exec(queued.iter(), &session.watched),
         None => Reach::of_request(batch.commands.get(position.into())),

@@ -6,7 +6,7 @@
 use std::cell::LazyCell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use corering_engine::replication::ReadLevel;
 use corering_engine::{ShardId, TOGETHER};
@@ -62,14 +62,15 @@ pub async fn serve(
     let mut session =
         Session::new(thread.leader().unwrap_or_else(|| Rc::clone(&thread.follower)), Rc::clone(&connection));
     let unsynced = state.as_ref().map(|state| state.unsynced).unwrap_or_default();
+    let used_groups = state.as_ref().map(|state| state.used_groups.clone()).unwrap_or_default();
     state.into_iter().for_each(|state| session.resume(state));
-    let replica = ReplicaAccess::new(Arc::clone(&thread.node.reads));
+    let replica = ReplicaAccess::new(Arc::clone(&thread.node.root_reads));
     let root_link = Rc::clone(&thread.root_link);
     let (forwarder, last) = (Forwarder::new(thread, root_link, unsynced), LastCommand::default());
     let mut this = NodeConnection {
         session,
         forwarder,
-        router: Router::new(Rc::clone(&server)),
+        router: Router::new(Rc::clone(&server), used_groups),
         replica,
         last,
         is_publishing: false,
@@ -85,7 +86,7 @@ pub async fn serve(
             && let Some(to) = connection::prepare_migration(&server, session, &decoder).await
         {
             let mut state = this.session.detach();
-            state.unsynced = this.forwarder.unsynced;
+            (state.unsynced, state.used_groups) = (this.forwarder.unsynced, this.router.used_groups());
             return Some((to, state));
         }
         let on_wake = async |session: &mut Session| {
@@ -370,7 +371,7 @@ impl NodeConnection {
     }
 
     /// Runs a read on this follower's replica. Returns false if the leader must run it.
-    async fn try_read_replica(&mut self, level: ReadLevel, request: Request<'_>) -> bool {
+    async fn try_read_replica(&mut self, mut level: ReadLevel, request: Request<'_>) -> bool {
         let NodeConnection { session, forwarder, replica, .. } = self;
         // EXEC validates, and tracking invalidates, only the changes after the leader's state.
         let needs_leader = !session.watched.is_empty() || forwarder.tracks() || !forwarder.batch.is_empty();
@@ -387,6 +388,10 @@ impl NodeConnection {
                 return false;
             };
             replica.select(&local.reads);
+            // A version does not name its group, and those of different groups cannot be compared.
+            if matches!(level, ReadLevel::Since(_)) {
+                level = ReadLevel::Stale(Duration::ZERO);
+            }
         }
         // The slots are those of the state that is read (law 13).
         if replica.admit(level).await.is_none() || replica.slots().is_some_and(|slots| !reach.fits(slots)) {

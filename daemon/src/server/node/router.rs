@@ -13,14 +13,17 @@ use corering_exec::errors::{CommandError, CommandResult};
 use corering_groups::GroupId;
 use corering_resp::Request;
 
-use super::execute::reach_of;
+use super::execute::full_reach;
 use super::forwarder::Forwarder;
 use super::listeners::Listeners;
 use super::thread::{NodeThread, POLL_INTERVAL};
 use crate::command::admin::slot_map::redirection;
 use crate::command::reach::{CROSS_SLOT, Reach, refusal};
+use crate::command::script::runs_script;
+use crate::command::table;
 use crate::connection::forwarding::batch::{Batch, Requests};
 use crate::connection::forwarding::groups::Inherited;
+use crate::connection::forwarding::unsynced::UsedGroups;
 use crate::connection::{ReplyMode, Session};
 use crate::server::shard::ShardServer;
 
@@ -38,6 +41,8 @@ pub struct Router {
     pub(super) broadcasts: bool,
     /// CLIENT CACHING applies to the next command.
     pub(super) has_caching: bool,
+    /// Besides those of `forwarders`.
+    used: UsedGroups,
 }
 
 pub(super) struct Forwarders {
@@ -94,7 +99,7 @@ pub(super) struct Routing<'a> {
 }
 
 impl Router {
-    pub fn new(server: Rc<ShardServer>) -> Router {
+    pub fn new(server: Rc<ShardServer>, used: UsedGroups) -> Router {
         Router {
             forwarders: Forwarders::new(&server),
             listeners: Listeners::new(&server),
@@ -102,10 +107,17 @@ impl Router {
             is_observing: false,
             broadcasts: false,
             has_caching: false,
+            used,
         }
     }
 
-    /// Below `sync`, WAIT needs to know which groups the connection has written to.
+    pub fn used_groups(&self) -> UsedGroups {
+        let mut used = self.used.clone();
+        used.known.extend(self.forwarders.all.keys());
+        used
+    }
+
+    /// Below `sync`, WAIT needs to know which leaders have acknowledged the connection's writes.
     pub fn is_stateless(&self, session: &Session) -> bool {
         self.listeners.is_unused()
             && self
@@ -116,7 +128,7 @@ impl Router {
     }
 
     pub fn reset(&mut self) {
-        *self = Router::new(Rc::clone(&self.forwarders.server));
+        *self = Router::new(Rc::clone(&self.forwarders.server), self.used_groups());
     }
 
     /// See [`Forwarder::catch_up`], which `root` must have run.
@@ -151,6 +163,12 @@ impl Router {
     }
 }
 
+/// Whether the batch has a script or an interactive transaction, which may write in any group.
+fn has_undeclared_keys(batch: &Batch) -> bool {
+    let mut entries = batch.all_requests().filter_map(table::find_for_request);
+    (batch.is_alone || batch.queued.is_some()) && entries.any(|it| runs_script(it) || it.full_name.starts_with("tx."))
+}
+
 impl Routing<'_> {
     /// Answers some commands, or waits a moment. An error is the reply to the next command.
     async fn run_next(&mut self, batch: &mut Batch) -> CommandResult {
@@ -170,7 +188,8 @@ impl Routing<'_> {
 
     /// Like [`Routing::run_next`], for commands of one group before the position `limit`.
     pub async fn run_part(&mut self, batch: &mut Batch, limit: u16) -> CommandResult {
-        let slots = match reach_of(self.session, batch, batch.answered) {
+        let reach = full_reach(self.session, batch, batch.answered);
+        let slots = match reach.of_coordinator(batch.commands.get(batch.answered.into())) {
             Reach::Keyless => SlotRange::EMPTY,
             Reach::Keys(span) => {
                 let slots =
@@ -188,7 +207,15 @@ impl Routing<'_> {
             }
         };
         let first = batch.answered;
-        let end = (first + 1..limit).find(|at| !reach_of(self.session, batch, *at).fits(slots)).unwrap_or(limit);
+        let mut writes_beyond = first < batch.writes_end && !reach.fits(slots) || has_undeclared_keys(batch);
+        let is_foreign = |at: &u16| {
+            let reach = full_reach(self.session, batch, *at);
+            let fits = reach.of_coordinator(batch.commands.get((*at).into())).fits(slots);
+            writes_beyond |= fits && *at < batch.writes_end && !reach.fits(slots);
+            !fits
+        };
+        let end = (first + 1..limit).find(is_foreign).unwrap_or(limit);
+        self.router.used.may_be_any |= writes_beyond;
         let mut commands = Requests::default();
         (first..end).for_each(|at| commands.push(batch.commands.get(at.into())));
         let part = Batch {

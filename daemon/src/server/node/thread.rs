@@ -205,7 +205,7 @@ impl NodeThread {
 
     fn lead(self: &Rc<Self>, shared: Arc<Shared>) -> Rc<ServerThread> {
         self.root_link.uplink.take().iter().for_each(|uplink| uplink.link.close());
-        self.root_link.term.set(self.node.group.status().term);
+        self.root_link.term.set(self.node.root_group.status().term);
         if self.follower.shard.index() == 0 {
             self.spawn(Rc::clone(self).await_subscribers(Arc::clone(&shared)));
         }
