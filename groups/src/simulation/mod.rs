@@ -7,6 +7,7 @@ mod commits;
 mod costs;
 mod drafts;
 mod faults;
+mod health;
 mod moves;
 mod nemesis;
 mod operations;
