@@ -171,7 +171,7 @@ impl Groups {
             plan.extend(moves(&mut layout, Layout::next_balancing_move));
         }
         if plan.is_empty() && is_whole && in_force.is_empty() {
-            plan.extend(leader);
+            plan.extend(leader.filter(|order| !matches!(order, Order::Lead { to, .. } if view.has_unready_voter(*to))));
         }
         plan.retain(|order| !in_force.contains(order));
         plan
@@ -205,7 +205,10 @@ impl Groups {
         let plan = self.plan(&view, &in_force);
         let Balancer { orders, recent, load, .. } = &mut *self.balancer.lock();
         let transfers = load.sample(&view, &layout, now_ns, LOAD_PERIOD * self.failover_ns());
-        let are_voters = transfers.iter().all(|(group, to)| view.groups[group].members.voters.contains(to));
+        let may_lead = |(group, to): &(GroupId, NodeId)| {
+            view.groups[group].members.voters.contains(to) && !view.has_unready_voter(*to)
+        };
+        let are_voters = transfers.iter().all(may_lead);
         for (group, to) in transfers.into_iter().filter(|_| are_voters && plan.is_empty() && in_force.is_empty()) {
             tracing::info!("balancing the load: {}", Order::Lead { group, to });
             orders.push((Order::Lead { group, to }, now_ns));

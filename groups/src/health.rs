@@ -2,15 +2,12 @@
 //!
 //! Guards: a voter counts only if its replica runs, and an election could rely on its vote.
 
-use std::time::Duration;
-
-use corering_engine::raft::{Member, RaftGroup as _};
+use corering_engine::raft::{Member, RaftGroup as _, RaftStatus, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
 
-use crate::{GroupId, GroupView, Groups, LocalReplica, View};
+use crate::{GroupId, GroupView, Groups, LocalReplica, Unready, View};
 
-const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
 /// A replica resumes writes at three spare log segments, and reports do not deduct its next flush.
 const SPARE_SEGMENTS_MIN: u64 = 6;
 
@@ -31,16 +28,28 @@ pub fn superseded_voters(members: &[Member]) -> impl Iterator<Item = &Member> {
 }
 
 impl LocalReplica {
+    /// At the leader: the replicas on which no commit can rely. Must be called regularly.
+    pub fn unready(&self, status: &RaftStatus) -> Vec<(ReplicaId, Unready)> {
+        self.acknowledgements.lock().unready(status, self.host.clock().monotonic_ns())
+    }
+
     pub(crate) fn unready_voters(&self) -> Vec<NodeId> {
         let status = self.raft.status();
         let mut ids = self.raft.incoming_voters();
         ids.extend(superseded_voters(&status.members).map(|member| member.id));
-        ids.extend(status.since_last_contact.iter().filter(|(_, time)| *time > UNRESPONSIVE_AFTER).map(|(id, _)| *id));
+        ids.extend(self.unready(&status).into_iter().map(|(id, _)| id));
         status.members.iter().filter(|it| it.is_voter && ids.contains(&it.id)).map(|member| member.node).collect()
     }
 }
 
 impl Groups {
+    /// A node may have lost its replicas while it was away, so their earlier responses no longer count.
+    pub fn note_restart(&self, node: NodeId) {
+        for replica in self.replicas() {
+            replica.acknowledgements.lock().note_restart(node, replica.host.clock().monotonic_ns());
+        }
+    }
+
     /// Covers all slots, in order. The `unreachable` nodes count as silent at once.
     pub fn health(&self, view: &View, unreachable: &[NodeId]) -> Vec<GroupHealth> {
         let is_up = |node| self.is_reporting(view, node) && !unreachable.contains(&node);

@@ -7,6 +7,7 @@
 
 #![deny(unsafe_code)]
 
+mod acknowledgements;
 mod backup;
 mod balancer;
 mod calls;
@@ -39,6 +40,7 @@ mod stream;
 mod tasks;
 mod view;
 
+pub use acknowledgements::{UNRESPONSIVE_AFTER, Unready};
 pub use calls::{CallError, CallResult};
 pub use coordinator::interactive::OutsideDecision;
 pub use coordinator::{DecisionRecord, Transaction, TxnId};

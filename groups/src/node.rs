@@ -263,14 +263,17 @@ impl Groups {
 
     fn on_report(&self, from: NodeId, report: NodeReport) {
         let mut view = self.view.lock();
-        let has_started = view.nodes.get(&from).is_none_or(|(last, _)| last.run != report.run);
+        let has_new_run = view.nodes.get(&from).map(|(last, _)| last.run != report.run);
         view.record(from, report, self.now_ns());
         let slot_map = view.slot_map();
         if slot_map != **self.slot_map.load() {
             self.slot_map.store(Arc::new(slot_map));
         }
         drop(view);
-        if has_started {
+        if has_new_run == Some(true) {
+            self.note_restart(from);
+        }
+        if has_new_run != Some(false) {
             self.owes_report.store(true, Ordering::Relaxed);
             self.mark_grown();
         }

@@ -19,6 +19,7 @@ use corering_engine::{Client, Result};
 use futures_lite::future::or;
 use parking_lot::Mutex;
 
+use crate::acknowledgements::Acknowledgements;
 use crate::canary::{Canary, planted};
 use crate::leader::Resignation;
 use crate::report::{Membership, ReplicaReport};
@@ -32,6 +33,7 @@ pub struct LocalReplica {
     /// Ends [`Groups::follow_and_lead`], once the replica follows. The root group's leader resigns for that.
     pub stop: Event,
     pub(crate) host: Arc<dyn Host>,
+    pub(crate) acknowledgements: Mutex<Acknowledgements>,
     state: Mutex<ReplicaState>,
 }
 
@@ -81,7 +83,8 @@ impl LocalReplica {
         let reads = ReplicaReads::new(&host, Arc::clone(&raft) as _, Arc::clone(&peers));
         let monitor = HealthMonitor::new(&host, Arc::clone(&raft) as _, peers, options);
         let state = Mutex::new(ReplicaState { slots, client: None, leader: None });
-        Ok((Arc::new(LocalReplica { group, raft, reads, monitor, stop: Event::default(), host, state }), tasks))
+        let (stop, acknowledgements) = Default::default();
+        Ok((Arc::new(LocalReplica { group, raft, reads, monitor, stop, host, acknowledgements, state }), tasks))
     }
 
     pub fn on_frame(&self, frame: &ReceivedFrame) {

@@ -25,12 +25,20 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["removals"] = node.peers.removals().to_json();
     message["others"] = node.peers.others().iter().map(|(_, info)| info.to_json()).collect();
     message["refuses_writes"] = node.peers.access.service().is_some_and(|service| service.refuses_writes()).into();
+    message["run"] = node.run.into();
     message["makes_backups"] = node.makes_backups().into();
     message
 }
 
 fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     let peers = &node.peers;
+    let (before, run) = (peers.peer(from), message["run"].as_u64());
+    if (before.unreachable.is_some() || before.run.is_some_and(|before| Some(before) != run))
+        && let Some(number) = peers.node_id_by_key(from)
+    {
+        node.groups.note_restart(number);
+    }
+    peers.update_peer(from, |peer| peer.run = run);
     peers.record_greeting(from, message);
     peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
     peers.update_peer(from, |peer| peer.makes_backups = message["makes_backups"] == true);

@@ -306,7 +306,13 @@ pub fn join(
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 return Err(Failure::usage(format!("join: {error}")));
             }
-            Err(error) => format!("{}: {error}", target.address),
+            Err(error) => {
+                // A member waits for as long as the others answer: they may just lack a leader.
+                if identity.needs_rebuild && error.kind() == io::ErrorKind::WouldBlock {
+                    deadline = Instant::now() + JOIN_TIMEOUT;
+                }
+                format!("{}: {error}", target.address)
+            }
         };
         if Instant::now() > deadline {
             return Err(Failure::new(exit::DISK, format!("cannot join the cluster: {failure}")));

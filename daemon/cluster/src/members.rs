@@ -7,8 +7,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use corering_engine::raft::{LogId, LogIndex, Member, Members, RaftError, RaftGroup, RaftNode, RaftStatus, ReplicaId};
-use corering_engine::runtime::peers::NodeId;
-use corering_groups::superseded_voters;
+use corering_groups::{UNRESPONSIVE_AFTER, superseded_voters};
 
 use super::node::Node;
 use super::node_info::{NodeInfo, is_drained};
@@ -16,8 +15,6 @@ use super::protocol::Refusal;
 use super::tls::Fingerprint;
 use crate::status::{ClusterReport, NodeReport, NodeRole, TransferReport};
 
-/// A node counts as unresponsive after this time without contact.
-const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
 /// A membership change takes a round trip and two writes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum time that nodes get to show that they are caught up, however short `failover` is.
@@ -156,7 +153,8 @@ fn redis_node_id(id: ReplicaId) -> String {
     format!("{:040x}", id.0)
 }
 
-pub fn report(status: &RaftStatus, transfers: Vec<TransferReport>) -> ClusterReport {
+/// The voters on the nodes in `behind` respond, but do not count.
+pub fn report(status: &RaftStatus, transfers: Vec<TransferReport>, behind: Vec<u16>) -> ClusterReport {
     let last = status.log_range.1;
     let nodes = status.members.iter().map(|member| {
         let NodeInfo { client_address, cluster_address, version, .. } =
@@ -184,13 +182,18 @@ pub fn report(status: &RaftStatus, transfers: Vec<TransferReport>) -> ClusterRep
     nodes.sort_by_key(|node| node.number);
     let drained = status.members.iter().filter(|member| is_drained(member));
     let drained: String = drained.map(|member| format!("node {} is drained; ", member.node)).collect();
+    let voters = || nodes.iter().filter(|node| node.role != NodeRole::Learner);
+    let failed = voters().filter(|node| node.lag_entries.is_none() || behind.contains(&node.number)).count();
+    let spare_voters = (voters().count().saturating_sub(1) / 2).saturating_sub(failed);
     ClusterReport {
         own_id: redis_node_id(status.id),
         term: status.term.0,
         last_index: last.0,
         commit_index: status.commit_index.0,
         nodes,
-        advice: drained + &advice(status, transfers.len()),
+        advice: drained + &advice(status, transfers.len(), failed, spare_voters),
+        spare_voters,
+        unready: behind,
         transfers,
         ..ClusterReport::default()
     }
@@ -200,12 +203,10 @@ pub fn is_unresponsive(status: &RaftStatus, member: &Member) -> bool {
     since_last_contact(status, member.id).is_some_and(|time| time > UNRESPONSIVE_AFTER)
 }
 
-/// Marks a node that refuses connections as unresponsive immediately.
-pub fn mark_unresponsive(status: &mut RaftStatus, node: NodeId) {
-    for member in status.members.iter().filter(|member| member.node == node) {
-        status.since_last_contact.retain(|(id, _)| *id != member.id);
-        status.since_last_contact.push((member.id, 2 * UNRESPONSIVE_AFTER));
-    }
+/// Makes the report show a replica as unresponsive, however recent its last response is.
+pub fn mark_unresponsive(status: &mut RaftStatus, replica: ReplicaId) {
+    status.since_last_contact.retain(|(id, _)| *id != replica);
+    status.since_last_contact.push((replica, 2 * UNRESPONSIVE_AFTER));
 }
 
 /// Whether this voter is the former replica of a node that is being rebuilt.
@@ -219,8 +220,7 @@ fn is_superseded(status: &RaftStatus, transfers: &[TransferReport], member: &Mem
 pub fn discount_rebuilt_voters(status: &mut RaftStatus, transfers: &[TransferReport]) -> Vec<String> {
     let gone = Vec::from_iter(status.members.iter().filter(|it| is_superseded(status, transfers, it)).cloned());
     let discount = |old: &Member| {
-        status.since_last_contact.retain(|(id, _)| *id != old.id);
-        status.since_last_contact.push((old.id, 2 * UNRESPONSIVE_AFTER));
+        mark_unresponsive(status, old.id);
         format!("node {} is being rebuilt, and cannot vote yet", old.node)
     };
     gone.iter().map(discount).collect()
@@ -232,7 +232,7 @@ pub fn describe_quorum(status: &RaftStatus) -> String {
     format!("{} of the {voters} voters must reach each other", voters / 2 + 1)
 }
 
-fn advice(status: &RaftStatus, transfers: usize) -> String {
+fn advice(status: &RaftStatus, transfers: usize, unresponsive: usize, spare: usize) -> String {
     match leader(status) {
         None => {
             return format!(
@@ -250,8 +250,6 @@ fn advice(status: &RaftStatus, transfers: usize) -> String {
         Some(_) => {}
     }
     let voters = status.members.iter().filter(|member| member.is_voter).count();
-    let unresponsive =
-        status.members.iter().filter(|member| member.is_voter && is_unresponsive(status, member)).count();
     match (voters, status.members.len()) {
         (1, _) if transfers > 0 => {
             "one voter; learners are promoted once two of them have received their snapshot".to_owned()
@@ -259,13 +257,13 @@ fn advice(status: &RaftStatus, transfers: usize) -> String {
         (1, 1) => "one node: invite two more to tolerate the failure of any node".to_owned(),
         (1, _) => "one voter: writes stop if it fails; with three nodes, any one can fail".to_owned(),
         (2, _) => "two voters: writes stop if either fails; with three nodes, any one can fail".to_owned(),
-        (voters, _) if unresponsive > 0 => match ((voters - 1) / 2).saturating_sub(unresponsive) {
+        (voters, _) if unresponsive > 0 => match spare {
             0 => "a voter is unresponsive: writes stop if another one fails".to_owned(),
             more => {
                 format!("{unresponsive} of {voters} voters unresponsive; {more} more can fail without loss of quorum")
             }
         },
-        (voters, _) => format!("{} of {voters} voters can fail without loss of quorum", (voters - 1) / 2),
+        (voters, _) => format!("{spare} of {voters} voters can fail without loss of quorum"),
     }
 }
 
@@ -282,6 +280,7 @@ pub fn has_address(status: &RaftStatus, ip: IpAddr, is_trusted: impl Fn(&NodeInf
 #[cfg(test)]
 mod tests {
     use corering_engine::raft::Term;
+    use corering_engine::runtime::peers::NodeId;
 
     use super::*;
 
@@ -317,9 +316,14 @@ mod tests {
     #[test]
     fn the_advice_counts_unresponsive_voters() {
         let mut status = status(&[(1, true, 0), (2, true, 9), (3, true, 9)]);
-        assert_eq!(report(&status, Vec::new()).advice, "1 of 3 voters can fail without loss of quorum");
+        assert_eq!(report(&status, Vec::new(), Vec::new()).advice, "1 of 3 voters can fail without loss of quorum");
+        let with_hung_disk = report(&status, Vec::new(), vec![3]);
+        assert!(with_hung_disk.spare_voters == 0 && with_hung_disk.advice.starts_with("a voter is unresponsive"));
         status.since_last_contact = vec![(ReplicaId(3), 2 * UNRESPONSIVE_AFTER)];
-        assert_eq!(report(&status, Vec::new()).advice, "a voter is unresponsive: writes stop if another one fails");
+        assert_eq!(
+            report(&status, Vec::new(), Vec::new()).advice,
+            "a voter is unresponsive: writes stop if another one fails"
+        );
     }
 
     #[test]
@@ -328,19 +332,22 @@ mod tests {
         assert!(discount_rebuilt_voters(&mut status, &[]).is_empty());
         status.members[3].node = NodeId(3);
         assert_eq!(discount_rebuilt_voters(&mut status, &[]).len(), 1);
-        assert_eq!(report(&status, Vec::new()).advice, "a voter is unresponsive: writes stop if another one fails");
+        assert_eq!(
+            report(&status, Vec::new(), Vec::new()).advice,
+            "a voter is unresponsive: writes stop if another one fails"
+        );
     }
 
     #[test]
     fn a_rebuilt_node_is_not_listed_as_voting_until_its_new_replica_votes() {
         let roles = |report: &ClusterReport| Vec::from_iter(report.nodes.iter().map(|node| node.role.as_str()));
         let transfer = TransferReport { number: 3, address: String::new(), bytes_done: 0, bytes_total: 1 };
-        let receiving = report(&status(&[(1, true, 0), (2, true, 9), (3, true, 9)]), vec![transfer]);
+        let receiving = report(&status(&[(1, true, 0), (2, true, 9), (3, true, 9)]), vec![transfer], Vec::new());
         assert_eq!(roles(&receiving), ["leads", "votes", "follows"]);
 
         let mut with_learner = status(&[(1, true, 0), (2, true, 9), (3, true, 9), (4, false, 9)]);
         with_learner.members[3].node = NodeId(3);
-        assert_eq!(roles(&report(&with_learner, Vec::new())), ["leads", "votes", "follows", "follows"]);
+        assert_eq!(roles(&report(&with_learner, Vec::new(), Vec::new())), ["leads", "votes", "follows", "follows"]);
     }
 
     #[test]
@@ -349,8 +356,8 @@ mod tests {
         status.members[5].node = NodeId(4);
         status.members[6].node = NodeId(5);
         discount_rebuilt_voters(&mut status, &[]);
-        let report = report(&status, Vec::new());
-        assert_eq!((report.quorum(), report.spare_voters()), (3, 0));
+        let report = report(&status, Vec::new(), Vec::new());
+        assert_eq!((report.quorum(), report.spare_voters), (3, 0));
     }
 
     #[test]
@@ -363,7 +370,7 @@ mod tests {
         assert!(has_address(&status, "::ffff:10.0.0.3".parse().unwrap(), |_| true));
         assert!(!has_address(&status, "10.0.0.4".parse().unwrap(), |_| true));
         status.since_last_contact = vec![(ReplicaId(3), UNRESPONSIVE_AFTER * 2)];
-        let report = report(&status, Vec::new());
+        let report = report(&status, Vec::new(), Vec::new());
         let reported: Vec<_> = report.nodes.iter().map(|node| (node.role.as_str(), node.lag_entries)).collect();
         assert_eq!(reported, [("leads", Some(0)), ("votes", Some(4991)), ("follows", None)]);
     }

@@ -83,6 +83,10 @@ struct ClusterMonitor {
 
 /// Monitors the cluster until the process exits.
 pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
+    if node.root_group.quarantine_cause().is_some() {
+        // The leader must stop counting this voter before the node reports that it is ready.
+        health::check_all(node);
+    }
     let mut monitor = ClusterMonitor {
         node: Arc::clone(node),
         seed,
@@ -97,6 +101,8 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
     let run = move || {
         loop {
             let status = monitor.node.root_group.status();
+            // This notes where the log ends, by which a later report judges the replicas.
+            monitor.node.groups.root.unready(&status);
             monitor.start_checks(&status);
             monitor.log_members(&status);
             monitor.log_problems(&status);

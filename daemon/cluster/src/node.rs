@@ -32,7 +32,7 @@ use corering_engine::runtime::{Executor, Host, TaskClass};
 use corering_engine::{Client, Error, Options};
 use corering_exec::exit;
 use corering_exec::exit::Failure;
-use corering_groups::{Ended, GroupId, Groups, LocalReplica, Task};
+use corering_groups::{Ended, GroupId, Groups, LocalReplica, Task, UNRESPONSIVE_AFTER, Unready};
 use futures_lite::future;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -106,6 +106,8 @@ pub struct Node {
     /// For joining nodes, if the cluster is encrypted.
     pub(super) keyring: Option<Keyring>,
     pub(super) offers: Mutex<groups::roster::Offers>,
+    /// A random number that tells this process from earlier ones.
+    pub(super) run: u64,
     is_removed: AtomicBool,
     pub(super) has_served_backup: AtomicBool,
     /// Snapshots that this node is sending, with the number and the client address of each
@@ -229,6 +231,7 @@ impl Node {
             control: own_control,
             keyring,
             offers: Mutex::default(),
+            run: machine.random_u64(),
             is_removed: AtomicBool::new(false),
             has_served_backup: AtomicBool::new(false),
             transfers: Mutex::default(),
@@ -402,11 +405,23 @@ impl Cluster for Node {
             )
         });
         let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::Unreachable);
-        unreachable.clone().for_each(|(node, _)| members::mark_unresponsive(&mut status, *node));
+        let (unready, mut behind) = (self.groups.root.unready(&status), Vec::new());
+        for member in status.members.clone() {
+            let is = |state| unready.contains(&(member.id, state));
+            if is(Unready::Silent) || unreachable.clone().any(|(node, _)| *node == member.node) {
+                members::mark_unresponsive(&mut status, member.id);
+            } else if is(Unready::Behind) && member.is_voter {
+                behind.push(member.node.0);
+            }
+        }
+        let slow = behind
+            .iter()
+            .map(|node| format!("node {node} is more than {UNRESPONSIVE_AFTER:?} behind in storing its log"));
+        let slow = Vec::from_iter(slow);
         let rebuilds = members::discount_rebuilt_voters(&mut status, &transfers);
         let incoming = self.root_group.incoming_voters();
         status.members.iter_mut().for_each(|member| member.is_voter &= !incoming.contains(&member.id));
-        let mut report = members::report(&status, transfers);
+        let mut report = members::report(&status, transfers, behind);
         if quarantine.is_some() {
             // The member list still counts it as a voter.
             report
@@ -420,7 +435,7 @@ impl Cluster for Node {
         report = ClusterReport {
             algorithm: self.root_group.algorithm(),
             unreachable: unreachable.map(|(node, _)| node.0).collect(),
-            warnings: problems.into_values().chain(rebuilds).chain(quarantine).chain(upgrade).collect(),
+            warnings: problems.into_values().chain(slow).chain(rebuilds).chain(quarantine).chain(upgrade).collect(),
             ..report
         };
         groups::status::add_groups(&mut report, &self.groups);

@@ -56,6 +56,8 @@ pub struct PeerState {
     pub has_other_users: bool,
     pub refuses_writes: bool,
     pub makes_backups: bool,
+    /// Identifies the peer's process. Older releases report none.
+    pub run: Option<u64>,
     /// Why the last health check failed.
     pub unreachable: Option<String>,
 }

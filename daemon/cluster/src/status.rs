@@ -83,6 +83,10 @@ pub struct ClusterReport {
     pub nodes: Vec<NodeReport>,
     /// A sentence on how many node failures the cluster tolerates now.
     pub advice: String,
+    /// At the leader: how many further voters can fail, in the weakest group.
+    pub spare_voters: usize,
+    /// The numbers of the nodes with a voter on which its group cannot rely.
+    pub unready: Vec<u16>,
     pub transfers: Vec<TransferReport>,
     /// The numbers of the nodes that this one cannot reach.
     pub unreachable: Vec<u16>,
@@ -104,11 +108,6 @@ impl ClusterReport {
 
     pub fn quorum(&self) -> usize {
         self.voters().count() / 2 + 1
-    }
-
-    /// At the leader: how many further voters of the root group can fail.
-    pub fn spare_voters(&self) -> usize {
-        self.voters().filter(|node| node.lag_entries.is_some()).count().saturating_sub(self.quorum())
     }
 
     /// Whether clients should be sent to this node.

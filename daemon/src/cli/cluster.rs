@@ -264,6 +264,7 @@ fn format_status_table(status: &Value) -> String {
             // Only the leader knows how far behind a node is.
             _ if !is_from_leader(status) && !is_unreachable(status, number) => ("-", String::new()),
             None => ("silent", String::new()),
+            Some(0) if items(status, "unready").contains(number) => ("unready", "-".to_owned()),
             Some(0) => ("in-sync", "-".to_owned()),
             Some(1) => ("lagging", "1 entry".to_owned()),
             Some(entries) => (if entries < 1000 { "lagging" } else { "syncing" }, format!("{entries} entries")),

@@ -207,12 +207,11 @@ fn write_cluster(report: &ClusterReport, text: &mut Exposition) {
     if !is_leader {
         return;
     }
-    let spare = report.spare_voters().min(report.totals.spare_voters.unwrap_or(usize::MAX));
     text.single(
         "corering_cluster_spare_voters",
         GAUGE,
         "Number of further voters that can fail without loss of quorum.",
-        spare,
+        report.spare_voters,
     );
     text.family("corering_cluster_node_heard", GAUGE, "1 if the node is responding to the leader.");
     for node in &report.nodes {

@@ -1,9 +1,10 @@
 //! Cluster membership with real processes: which nodes may join, and which of them vote.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::common::cluster::{Cluster, NODES};
+use crate::cluster_groups::text;
+use crate::common::cluster::{Cluster, NODES, field};
 use crate::common::{Client, until};
 
 #[test]
@@ -71,4 +72,34 @@ fn a_node_whose_directory_was_rolled_back_gets_a_snapshot() {
     until("it votes again", || cluster.roles() == ["leads", "votes", "votes"]);
     cluster.stop(1);
     client.ok("SET greeting again");
+}
+
+/// A copy has other inodes, so its node does not vote until it is rebuilt.
+pub fn restore_from(copy: &Path, dir: &Path) {
+    std::fs::remove_dir_all(dir).unwrap();
+    copy_in_place(copy, dir);
+}
+
+pub fn copy_of(dir: &Path) -> PathBuf {
+    let copy = dir.with_extension("copy");
+    copy_in_place(dir, &copy);
+    copy
+}
+
+#[test]
+fn the_leader_can_fail_as_soon_as_the_status_counts_a_restored_node() {
+    let mut cluster = Cluster::new(&["--failover", "1500"]);
+    let (leader, is_safe) = (cluster.leader(), |cluster: &Cluster| {
+        cluster.status().is_some_and(|status| text(field(&status, "advice")).starts_with("1 of 3 voters can fail"))
+    });
+    let [restored, other] = [1, 2].map(|offset| (leader + offset) % NODES);
+    until("all voters count", || is_safe(&cluster));
+    cluster.nodes[restored].take().unwrap().kill();
+    restore_from(&copy_of(&cluster.dir(restored)), &cluster.dir(restored));
+    cluster.start(restored, &[]);
+    let node = cluster.nodes[restored].take();
+    until("all voters count again", || is_safe(&cluster));
+    cluster.nodes[leader].take().unwrap().kill();
+    until("a write succeeds", || !Client::connect(cluster.port(other)).cmd("SET k 1").is_error());
+    drop(node);
 }

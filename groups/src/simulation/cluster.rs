@@ -457,7 +457,10 @@ impl Cluster {
                     .voters
                     .iter()
                     .all(|node| nodes.contains_key(node) && view.is_pure(*node, group.slots));
-                group.leader.is_some() && group.members.learners.is_empty() && is_running
+                group.leader.is_some()
+                    && group.members.learners.is_empty()
+                    && group.members.unready.is_empty()
+                    && is_running
             });
             let has_no_others = nodes
                 .iter()

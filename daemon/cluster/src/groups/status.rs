@@ -26,8 +26,6 @@ pub struct GroupReport {
 pub struct GroupTotals {
     pub leaderless: usize,
     pub under_replicated: usize,
-    /// Those of the weakest group. `None` with one group.
-    pub spare_voters: Option<usize>,
     pub moving: usize,
     pub move_remaining_bytes: u64,
     pub is_short_of_space: bool,
@@ -50,7 +48,6 @@ pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups) {
     report.totals = GroupTotals {
         leaderless: health.iter().filter(|group| group.leader.is_none()).count(),
         under_replicated: health.iter().filter(|group| group.is_under_replicated).count(),
-        spare_voters: health.iter().map(|group| group.spare_voters).min(),
         moving: orders.iter().filter(|order| order.receiver().is_some()).count(),
         move_remaining_bytes: transfers.map(|it| it.bytes_total.saturating_sub(it.bytes_done)).sum(),
         is_short_of_space: shortage.is_some(),
@@ -67,10 +64,15 @@ pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups) {
             .map(|node| format!("the disk of node {node} is full or nearly so, which stops the writes of its groups")),
     );
     report.warnings.extend(zone_warning(&groups.layout(&view)));
+    report.unready.extend(view.nodes.keys().filter(|node| view.has_unready_voter(**node)).map(|node| node.0));
+    report.unready.sort_unstable();
+    report.unready.dedup();
+    let in_root_group = report.spare_voters;
+    report.spare_voters = health.iter().map(|group| group.spare_voters).fold(in_root_group, usize::min);
     if let Some(weakest) = describe_weakest(&health) {
         if report.leader().is_none() {
             report.warnings.insert(0, weakest);
-        } else if report.totals.leaderless > 0 || report.totals.spare_voters < Some(report.spare_voters()) {
+        } else if report.totals.leaderless > 0 || report.spare_voters < in_root_group {
             report.advice = weakest;
         }
     }

@@ -82,9 +82,9 @@ pub fn status(session: &mut Session, _: Request<'_>) -> CommandResult {
 /// Writes the reply to `CLUSTER STATUS`. RESP2 clients read it by position, so new fields go at the
 /// end.
 pub fn write_status(reply: &mut Reply<'_>, report: &ClusterReport) {
-    let ClusterReport { own_id, nodes, advice, transfers, unreachable, warnings, .. } = report;
+    let ClusterReport { own_id, nodes, advice, transfers, unreachable, unready, warnings, .. } = report;
     let integer = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
-    reply.map(7 + usize::from(!report.groups.is_empty()));
+    reply.map(8 + usize::from(!report.groups.is_empty()));
     reply.bulk(b"nodes");
     reply.array(nodes.len());
     for node in nodes {
@@ -110,9 +110,11 @@ pub fn write_status(reply: &mut Reply<'_>, report: &ClusterReport) {
         Some(own) => reply.integer(own.number.into()),
         None => reply.null(),
     }
-    reply.bulk(b"unreachable");
-    reply.array(unreachable.len());
-    unreachable.iter().for_each(|number| reply.integer((*number).into()));
+    for (name, numbers) in [("unreachable", unreachable), ("unready", unready)] {
+        reply.bulk(name.as_bytes());
+        reply.array(numbers.len());
+        numbers.iter().for_each(|number| reply.integer((*number).into()));
+    }
     reply.bulk(b"warnings");
     reply.array(warnings.len());
     warnings.iter().for_each(|warning| reply.bulk(warning.as_bytes()));

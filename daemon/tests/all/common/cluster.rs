@@ -193,7 +193,7 @@ impl Cluster {
     }
 }
 
-fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
+pub fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
     let Value::Map(pairs) = value else { panic!("{value:?}") };
     &pairs.iter().find(|(key, _)| key.as_bytes() == Some(name.as_bytes())).expect(name).1
 }

@@ -79,6 +79,7 @@ function topology({ shards, status, groups: entries }) {
     const state = ({ node, behind }) => {
         if (status.unreachable.includes(node)) return badge("unreachable", "bad");
         if (behind === null || groups.length === 0) return badge("unknown", "warning");
+        if (status.unready?.includes(node)) return badge("not ready", "warning");
         return badge(behind === 0 ? "in sync" : `${count(behind)} behind`, "good");
     };
     const nodeColumns = [
