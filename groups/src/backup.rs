@@ -133,19 +133,24 @@ struct Captured {
 }
 
 impl Groups {
-    /// The backups that this node has coordinated.
+    /// The backups that this node has made or coordinated, in any role.
     pub fn backup_stats(&self) -> BackupStats {
         *self.backups.lock()
+    }
+
+    /// Counts a backup of a cluster with one group. `None`: it has failed.
+    pub fn record_backup(&self, report: Option<BackupReport>) {
+        let mut stats = self.backups.lock();
+        stats.is_failing = report.is_none();
+        stats.failed += u64::from(report.is_none());
+        stats.succeeded += u64::from(report.is_some());
+        stats.last = report.or(stats.last);
     }
 
     /// Has each leader write its group into the directory. Any node may coordinate that.
     pub async fn back_up(&self, options: ClusterBackupOptions, executor: &dyn Executor) -> CallResult<BackupReport> {
         let result = self.try_back_up(options, executor).await;
-        let mut stats = self.backups.lock();
-        stats.is_failing = result.is_err();
-        stats.failed += u64::from(result.is_err());
-        stats.succeeded += u64::from(result.is_ok());
-        stats.last = result.clone().ok().or(stats.last);
+        self.record_backup(result.clone().ok());
         result
     }
 

@@ -18,16 +18,20 @@ groups:
         labels: { severity: warning }
         annotations: { summary: "At this rate the disk is full within a day." }
       - alert: CoreringFoundDamage
-        expr: corering_damaged_blocks > 0
+        expr: corering_damaged_blocks > 0 or corering_cluster_damaged_replicas > 0
         labels: { severity: critical }
-        annotations: { summary: "An SSTable block is corrupt. Restore a backup, or salvage the database." }
+        annotations: { summary: "An SSTable block is corrupt. A cluster rebuilds the replica. Otherwise restore a backup, or salvage the database." }
       - alert: CoreringBackupFails
         expr: corering_backup_failing == 1 or corering_backup_lost_ranges > 0
         labels: { severity: warning }
         annotations: { summary: "The last backup failed or lacks keys." }
-      # The metric is 0 after a restart, hence the maximum.
+      # The metric is 0 after a restart, hence the maximum. One backup covers all cluster nodes of a job.
       - alert: CoreringBackupIsOld
-        expr: time() - max by (job) (max_over_time(corering_backup_last_success_timestamp_seconds[2d])) > 26 * 3600
+        expr: >-
+          time() - (
+            (max_over_time(corering_backup_last_success_timestamp_seconds[2d]) unless on (job, instance) max_over_time(corering_cluster_nodes[2d]))
+            or max by (job) (max_over_time(corering_backup_last_success_timestamp_seconds[2d]) and on (job, instance) max_over_time(corering_cluster_nodes[2d]))
+          ) > 26 * 3600
         for: 1h
         labels: { severity: warning }
         annotations: { summary: "No backup has succeeded for 26 hours." }

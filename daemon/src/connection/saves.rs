@@ -80,10 +80,15 @@ impl Saves {
         let (done, receiver) = oneshot::channel();
         let (saves, engine) = (Arc::clone(self), shared.engine.clone());
         let (cluster, backup_dir) = (shared.grown_cluster().cloned(), shared.services.settings().save_to.clone());
+        let groups = shared.cluster.as_ref().map(|cluster| Arc::clone(cluster.groups()));
         let writes = engine.stats().sum(|shard| shard.counters.writes);
         let thread = std::thread::Builder::new().name("corering-save".to_owned()).spawn(move || {
             let result = match (what, backup_dir.as_ref().filter(|_| cluster.is_none())) {
-                (SaveKind::Checkpoint, Some(dest)) => engine.backup(dest).map(drop),
+                (SaveKind::Checkpoint, Some(dest)) => {
+                    let report = engine.backup(dest);
+                    groups.inspect(|groups| groups.record_backup(report.as_ref().ok().copied()));
+                    report.map(drop)
+                }
                 (SaveKind::Checkpoint, None) => engine.checkpoint(),
                 (SaveKind::Compaction, _) => engine.compact(),
             };

@@ -99,7 +99,11 @@ fn handle_request(mut client: UnixStream, source: &BackupSource, cluster: Option
     cluster.inspect(|cluster| cluster.note_backup());
     let report = match cluster.filter(|cluster| cluster.groups().is_grown()) {
         Some(cluster) => back_up_groups(cluster, dest, options),
-        None => source().and_then(|engine| create_backup(&engine, dest, options)).map(|backup| as_json(&backup)),
+        None => {
+            let backup = source().and_then(|engine| create_backup(&engine, dest, options));
+            cluster.inspect(|cluster| cluster.groups().record_backup(backup.as_ref().ok().map(|it| it.report)));
+            backup.map(|backup| as_json(&backup))
+        }
     };
     let reply = match report {
         Ok(report) => json!({ "report": report }),

@@ -154,6 +154,9 @@ fn render(sources: &MetricSources) -> Option<String> {
         write_process(&shared.services.settings().dir, &mut text);
         write_refusal(shared.stats.refuses_writes(), &mut text);
         write_engine(&shared.engine, &mut text);
+        if shared.cluster.is_none() {
+            backups::write(&shared.engine.stats().backups, &mut text);
+        }
         prepared::write(&shared.engine.client(), &mut text);
         caches::write(&shared.engine.client(), &mut text);
     } else {
@@ -167,6 +170,10 @@ fn render(sources: &MetricSources) -> Option<String> {
         }
         let Some(node) = node else { return Some(text.0) };
         write_cluster(&node.report(), &mut text);
+        backups::write(&node.groups.backup_stats(), &mut text);
+        let damaged = node.groups.replicas().iter().filter(|replica| replica.monitor.is_damaged()).count();
+        let help = "Replicas on this node, in any role, that have a corrupt SSTable and wait for their rebuild.";
+        text.single("corering_cluster_damaged_replicas", GAUGE, help, damaged);
         let ahead =
             "Offset of this machine's clock from the cluster time that is used for key expiry; positive if ahead.";
         text.single("corering_cluster_clock_ahead_seconds", GAUGE, ahead, node.root_group.clock_skew_ms() as f64 / 1e3);
@@ -320,7 +327,12 @@ fn write_process(dir: &Path, text: &mut Exposition) {
 
 fn write_refusal(refuses: bool, text: &mut Exposition) {
     let refuses = u8::from(refuses);
-    text.single("corering_refuses_writes", GAUGE, "1 while writes are rejected because the disk is full.", refuses);
+    text.single(
+        "corering_refuses_writes",
+        GAUGE,
+        "1 while writes are rejected because a disk is full, or a group has no leader.",
+        refuses,
+    );
 }
 
 fn write_engine(engine: &Engine, text: &mut Exposition) {
@@ -348,9 +360,6 @@ fn write_engine(engine: &Engine, text: &mut Exposition) {
     ];
     for (name, kind, help, value_of) in rows {
         text.per_shard(shards, name, kind, help, value_of);
-    }
-    if client.slots().is_none() {
-        backups::write(&stats.backups, text);
     }
     let counts = stats.lock_counts();
     // A data group's sessions are guests from the root group.

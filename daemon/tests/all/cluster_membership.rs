@@ -97,6 +97,7 @@ fn the_leader_can_fail_as_soon_as_the_status_counts_a_restored_node() {
     cluster.nodes[restored].take().unwrap().kill();
     restore_from(&copy_of(&cluster.dir(restored)), &cluster.dir(restored));
     cluster.start(restored, &[]);
+    // The status is then requested through another node.
     let node = cluster.nodes[restored].take();
     until("all voters count again", || is_safe(&cluster));
     cluster.nodes[leader].take().unwrap().kill();

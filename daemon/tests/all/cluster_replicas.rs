@@ -4,6 +4,7 @@ use corering_resp::Value;
 
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, Server, corering, until};
+use crate::group_operations::metric;
 
 #[test]
 fn wait_counts_the_followers_that_have_the_writes() {
@@ -36,7 +37,7 @@ fn wait_counts_the_followers_that_have_the_writes() {
 
 #[test]
 fn a_follower_makes_a_current_backup_or_none() {
-    let (mut cluster, home) = (Cluster::new(&[]), tempfile::tempdir().unwrap());
+    let (mut cluster, home) = (Cluster::new(&["--metrics", "127.0.0.1:0"]), tempfile::tempdir().unwrap());
     let leader = cluster.leader();
     let (follower, mut client) = ((leader + 1) % NODES, Client::connect(cluster.port(leader)));
     let (dir, backup, restored) = (cluster.dir(follower), home.path().join("backup"), home.path().join("restored"));
@@ -50,6 +51,8 @@ fn a_follower_makes_a_current_backup_or_none() {
     }
     (0..NODES).filter(|node| *node != follower).for_each(|node| cluster.nodes[node].take().unwrap().kill());
     assert_eq!(back_up().status.code(), Some(5));
+    assert_eq!(["backups_total", "backup_failing"].map(|name| metric(&cluster, name) as u64), [3, 1]);
+    assert!(metric(&cluster, "backup_last_success_timestamp_seconds") > 0.0);
     let output = corering(&["restore", backup.to_str().unwrap(), restored.to_str().unwrap()]);
     assert!(output.status.success(), "{output:?}");
     let server = Server::start_in(&restored, &[]);

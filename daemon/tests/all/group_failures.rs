@@ -3,7 +3,7 @@
 use crate::cluster_groups::{admin, expect, text};
 use crate::common::cluster::Cluster;
 use crate::common::{Client, until};
-use crate::group_operations::{await_status, first_node, join, tool};
+use crate::group_operations::{await_status, first_node, join, metric, tool};
 
 /// Three nodes with the groups 0 and 8192, which have the keys `b` and `a`.
 fn two_groups(flags: &[&'static str]) -> Cluster {
@@ -59,6 +59,7 @@ fn wait_and_since_go_by_the_groups_of_the_keys() {
     // A node without a leader cannot know whether it has a version.
     cluster.nodes[1].take().unwrap().kill();
     await_status(&cluster, "(2 of 2 groups)");
+    until("the metric shows it", || metric(&cluster, "refuses_writes") > 0.0);
     until("the replica serves", || text(&client.cmd("READ ANY GET a")) == "2");
     expect(&mut client, &format!("READ SINCE {version} GET a => CLUSTERDOWN…\nREAD SINCE 1 GET a => CLUSTERDOWN…"));
 }

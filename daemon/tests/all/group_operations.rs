@@ -159,7 +159,7 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     admin(&cluster, &["balance"]);
     expect(&mut client, "MSET a 1 b 1 => OK\nSAVE => OK");
     assert!(!backup.join("tables").exists() && is_protected());
-    assert_eq!([metric(&cluster, "backups_total"), metric(&stranger, "backup_failing")].map(|it| it as u64), [1, 1]);
+    assert_eq!([metric(&cluster, "backups_total"), metric(&stranger, "backup_failing")].map(|it| it as u64), [3, 1]);
     client.ok("MSET a 2 b 2");
     until("a backup is incremental", || {
         let report: serde_json::Value = tool(0, &["backup", "--json"], &[&cluster.dir(0), &backup]).parse().unwrap();

@@ -9,6 +9,7 @@ import { startCluster } from "./console.mjs";
 import { until } from "./demo.mjs";
 
 const FOLDER = `${process.env.CORERING_TEST_ROOT}/packaging/monitoring`;
+const LAST_BACKUP = "corering_backup_last_success_timestamp_seconds";
 
 // For each alert, the series that goes wrong and its values, in promtool's notation.
 const FAULTS = [
@@ -16,6 +17,7 @@ const FAULTS = [
     ["RefusesWrites", /refuses_writes/, "1+0"],
     ["DiskIsFullTomorrow", /disk_free/, "1000-1"],
     ["FoundDamage", /damaged_blocks/, "1+0"],
+    ["FoundDamage", /damaged_replicas/, "1+0"],
     ["BackupFails", /backup_failing/, "1+0"],
     ["BackupFails", /lost_ranges/, "1+0"],
     ["BackupIsOld", /last_success/, "-100000+0"],
@@ -94,6 +96,11 @@ test("each alert fires for its fault alone, and each query of the dashboard has 
         scenario(input(rules), expect(firing, [])),
         ...FAULTS.map(([alert, ...fault]) =>
             scenario(input(rules, ...fault), expect(firing, [`{alertname="Corering${alert}"}`])),
+        ),
+        // The backups of other servers do not cover a standalone one.
+        scenario(
+            [...input(rules), { series: `${LAST_BACKUP}{job="corering",instance="alone"}`, values: "-100000+0x70" }],
+            expect(firing, ['{alertname="CoreringBackupIsOld"}']),
         ),
         scenario(input(dashboard), ...queries.map((query) => expect(`group(${query})`, ["{}"]))),
     ];

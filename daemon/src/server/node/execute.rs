@@ -198,11 +198,6 @@ async fn run_commands(session: &mut Session, batch: &Batch, claim: &mut Option<C
     }
 }
 
-/// What the group that gets this command must own.
-pub fn reach_of(session: &Session, batch: &Batch, position: u16) -> Reach {
-    full_reach(session, batch, position).of_coordinator(batch.commands.get(position.into()))
-}
-
 pub fn full_reach(session: &Session, batch: &Batch, position: u16) -> Reach {
     match &batch.queued {
         Some(queued) => Reach::of_exec(queued.iter(), &session.watched),
