@@ -198,7 +198,12 @@ impl Groups {
                 result => return result.map_err(|(group, error)| error.in_group(group)),
             }
         }
-        self.capture_all(executor).await.map_err(|(group, error)| error.in_group(group))
+        self.capture_all(executor).await.map_err(|(group, error)| match error {
+            CallError::Conflict => CallError::Failed(format!(
+                "group {group} has a prepared transaction: commit or roll back those that TX.PREPARED lists"
+            )),
+            error => error.in_group(group),
+        })
     }
 
     async fn capture_all(&self, executor: &dyn Executor) -> std::result::Result<Captured, (GroupId, CallError)> {

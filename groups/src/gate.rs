@@ -103,6 +103,17 @@ impl Leader {
         self.await_resolves(time_ns, executor).await
     }
 
+    /// Like [`Leader::hold`], for a transaction. Those that stay prepared are in its way only on
+    /// their own keys, so it does not wait for them.
+    pub(crate) async fn reserve(&self, owner: u64, time_ns: u64, executor: &dyn Executor) -> CallResult<()> {
+        let age_max = Duration::from_nanos(time_ns);
+        self.await_recent_resolves(age_max, executor).await;
+        self.poll(2 * time_ns, executor, || self.try_hold(owner, time_ns)).await?;
+        self.poll(time_ns, executor, || !self.is_preparing()).await?;
+        self.await_recent_resolves(age_max, executor).await;
+        Ok(())
+    }
+
     /// Waits for the transactions that are prepared now, and holds nobody back. Without this, one that
     /// stays undecided would have the group refuse all others again and again.
     pub(crate) async fn await_earlier_resolves(&self, time_ns: u64, executor: &dyn Executor) -> CallResult<()> {

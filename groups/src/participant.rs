@@ -139,7 +139,7 @@ impl Groups {
         executor: &dyn Executor,
     ) -> CallResult {
         match step {
-            TxnStep::Reserve => leader.hold(id.number, self.failover_ns() / 2, executor).await?,
+            TxnStep::Reserve => leader.reserve(id.number, self.failover_ns() / 2, executor).await?,
             TxnStep::Run { token, command } => {
                 leader.key_claims.expect_prepares();
                 leader.await_open(id.number, executor).await;

@@ -3,13 +3,15 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
+use corering_engine::prepared::Prepare;
+use corering_engine::wire::Wire;
 use corering_simulator::{CrashKind, Link, Phase};
 
 use super::cluster::{Cluster, FAILOVER, KEYS, MS, with_cluster};
-use super::drafts::transact;
+use super::drafts::{ListDraft, transact};
 use super::{Bug, Canary, backup, finds, for_each_seed};
-use crate::GroupId;
 use crate::frames::{Call, Frame, Message, TxnStep};
+use crate::{GroupId, Leader, TxnId};
 
 /// In the first and the last quarter of the slots.
 const PAIR: [&[u8]; 2] = [b"b", b"a"];
@@ -175,5 +177,27 @@ fn late_and_lost_messages_tear_no_commit() {
     for (scenario, canary) in scenarios {
         for_each_seed(0..1, scenario);
         finds(Bug::Own(canary), "torn", 0..1, scenario);
+    }
+}
+
+/// One waits for an outside coordinator, and the other for a group that does not answer.
+#[test]
+fn a_transaction_that_stays_prepared_keeps_no_other_from_reserving_its_group() {
+    for coordinator in [Vec::new(), TxnId { coordinator: GroupId(256), number: 1 }.to_wire()] {
+        with_two_groups(0, 1, |cluster| {
+            let prepare = async move |leader: std::sync::Arc<Leader>| {
+                let record = Prepare { name: b"forgotten".to_vec(), coordinator, guards: Vec::new() };
+                ListDraft::new(&leader).prepare_with(record, None).await
+            };
+            cluster.block_on(async |cluster| cluster.try_request(Some(PAIR[1]), prepare).await).unwrap();
+            cluster.run_for(FAILOVER);
+            let steps = PAIR.map(|key| (key.to_vec(), vec![1])).to_vec();
+            assert!(cluster.block_on(async |cluster| transact(&cluster, steps, true).await).unwrap().is_some());
+            assert!(cluster.leaders().iter().any(|(_, leader)| leader.client.has_intents()));
+            let node = cluster.root_leader().unwrap();
+            let executor = cluster.world.machine(node.own_node().unwrap()).executor("backup");
+            let backup = cluster.block_on(async move |_| node.back_up(super::operations::per_node(), &*executor).await);
+            assert!(backup.unwrap_err().to_string().contains("group 8192 has a prepared transaction"));
+        });
     }
 }
