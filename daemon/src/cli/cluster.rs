@@ -21,6 +21,8 @@ use crate::cli::connect::{connect_as, with_connection_flags};
 
 /// How long a request is retried during a leader change.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+/// A longer wait is explained.
+const SILENT_WAIT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 pub fn command() -> Command {
@@ -165,7 +167,13 @@ pub(super) fn request_with_retry(matches: &ArgMatches, request: &serde_json::Val
                 (progress, deadline) = (reason, Instant::now() + RETRY_TIMEOUT);
                 std::thread::sleep(5 * RETRY_DELAY);
             }
-            Err(Refusal::Wait(_)) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
+            Err(Refusal::Wait(reason)) if Instant::now() < deadline => {
+                if reason != progress && Instant::now() + RETRY_TIMEOUT > deadline + SILENT_WAIT {
+                    exit::print(format_args!("waiting: {reason}\n"))?;
+                    progress = reason;
+                }
+                std::thread::sleep(RETRY_DELAY);
+            }
             Err(Refusal::Wait(reason) | Refusal::Refused(reason)) => return Err(Failure::usage(reason)),
         }
         invited = invitation(matches).map_err(|failure| Refusal::Wait(failure.message));

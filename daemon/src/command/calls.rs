@@ -113,7 +113,10 @@ fn greeting(session: &Session, group: GroupId, needs_leader: bool) -> Result<(St
             let leader = groups
                 .leader_of(group)
                 .and_then(|(leader, _)| report.nodes.iter().find(|node| node.number == leader.0));
-            let leader = leader.filter(|leader| leader.id != report.own_id).ok_or(NO_LEADER)?;
+            let leader = leader.filter(|leader| leader.id != report.own_id).ok_or_else(|| match groups.is_grown() {
+                true => CommandError::text(format!("CLUSTERDOWN group {group} has no leader that this node can reach")),
+                false => NO_LEADER,
+            })?;
             return Err(CommandError::text(format!("REDIRECT {}", leader.address)));
         }
     };

@@ -26,6 +26,8 @@ pub struct ScriptScheduler {
     started_ms: u64,
     last_yield_ms: u64,
     conflicts: u32,
+    /// The start of the time that counts as running: waits for other groups and retries for them do not.
+    pub running_since_ms: u64,
     pub wrote: bool,
     /// In a cluster with several groups: the current attempt's part in the other groups.
     pub spanning: Option<super::spanning::Spanning>,
@@ -43,6 +45,7 @@ impl ScriptScheduler {
             started_ms: now,
             last_yield_ms: now,
             conflicts: 0,
+            running_since_ms: now,
             wrote: false,
             spanning: None,
             receivers: Default::default(),
@@ -51,18 +54,25 @@ impl ScriptScheduler {
         }
     }
 
+    /// A script that waits for another group delays no client.
+    fn running_ms(&self, now: u64) -> u64 {
+        let waited_ms = self.spanning.as_ref().map_or(0, |spanning| spanning.waited.as_millis() as u64);
+        (now - self.running_since_ms).saturating_sub(waited_ms)
+    }
+
     /// Yields if the time slice is used up. An error means that the script must be aborted.
     pub async fn maybe_yield(&mut self, session: &mut Session) -> Result<(), &'static str> {
         let now = session.monotonic_ms();
         if now < self.last_yield_ms + TIME_SLICE_MS {
             return Ok(());
         }
+        let running_ms = self.running_ms(now);
         let run = self.run.get_or_insert_with(|| register_run(session, self.function.as_ref(), self.started_ms));
         if self.wrote {
             run.record_write();
         }
         let threshold = session.settings().busy_reply_threshold_ms;
-        if threshold > 0 && now >= self.started_ms + threshold {
+        if threshold > 0 && running_ms >= threshold {
             run.mark_over_threshold();
         }
         session.yield_now().await;
@@ -80,7 +90,7 @@ impl ScriptScheduler {
     /// Records that other clients changed keys that the attempt read, and prepares the retry.
     pub async fn record_conflict(&mut self, session: &mut Session) {
         self.conflicts += 1;
-        let elapsed_ms = session.monotonic_ms() - self.started_ms;
+        let elapsed_ms = self.running_ms(session.monotonic_ms());
         if self.conflicts > CONFLICTS_MAX || elapsed_ms > CONFLICT_MS_MAX {
             self.run
                 .get_or_insert_with(|| register_run(session, self.function.as_ref(), self.started_ms))

@@ -1,5 +1,8 @@
 //! What a cluster with several groups says and serves while a part of it has failed.
 
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
+
 use crate::cluster_groups::{admin, expect, text};
 use crate::common::cluster::Cluster;
 use crate::common::{Client, until};
@@ -62,4 +65,38 @@ fn wait_and_since_go_by_the_groups_of_the_keys() {
     until("the metric shows it", || metric(&cluster, "refuses_writes") > 0.0);
     until("the replica serves", || text(&client.cmd("READ ANY GET a")) == "2");
     expect(&mut client, &format!("READ SINCE {version} GET a => CLUSTERDOWN…\nREAD SINCE 1 GET a => CLUSTERDOWN…"));
+}
+
+#[test]
+fn a_group_without_a_leader_is_named_and_keeps_no_other_busy() {
+    let mut cluster = two_groups(&["--busy-reply-threshold", "2000"]);
+    lose_the_quorum_of_a(&mut cluster);
+    let mut balance = Command::new(env!("CARGO_BIN_EXE_corering"));
+    balance.args(["cluster", "balance", "--port", &cluster.port(0).to_string()]).stdout(Stdio::piped());
+    let mut balance = balance.stderr(Stdio::null()).spawn().unwrap();
+    let [mut client, mut other] = [0, 1].map(|node| Client::connect(cluster.port(node)));
+    std::thread::scope(|scope| {
+        let script = scope.spawn(|| {
+            let script = "EVAL return{redis.call('incr','{b}1'),redis.call('incr','a')} 2 {b}1 a";
+            expect(&mut client, &format!("{script} => CLUSTERDOWN group 8192 has no leader…"));
+        });
+        while !script.is_finished() {
+            assert!(!text(&other.cmd("GET b")).starts_with("BUSY"));
+            std::thread::sleep(std::time::Duration::from_millis(20));
+        }
+    });
+    expect(&mut client, "GET a => CLUSTERDOWN group 8192 has no leader…");
+    let mut said = BufReader::new(balance.stdout.take().unwrap()).lines();
+    assert!(said.any(|line| line.unwrap().starts_with("waiting: group 8192 has no leader")));
+    balance.kill().and_then(|()| balance.wait()).unwrap();
+
+    // WAIT needs only the groups that may have the connection's writes.
+    for (write, reply) in
+        [("SET b 1 => OK", "2"), ("EVAL return(redis.call('del','b')) 1 b => 1", "UNKNOWN|CLUSTERDOWN")]
+    {
+        let mut client = Client::connect(cluster.port(0));
+        expect(&mut client, write);
+        let waited = text(&client.cmd("WAIT 2 0"));
+        assert!(reply.split('|').any(|start| waited.starts_with(start)), "{waited}");
+    }
 }

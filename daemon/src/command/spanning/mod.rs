@@ -14,7 +14,7 @@ pub mod receivers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use corering_engine::Error;
 use corering_engine::slots::SlotRange;
@@ -76,6 +76,8 @@ pub struct Spanning {
     map: Arc<SlotMap>,
     writes: bool,
     pub options: PartOptions,
+    /// The time spent on calls to other groups.
+    pub waited: Duration,
 }
 
 impl Spanning {
@@ -94,6 +96,7 @@ impl Spanning {
             map,
             writes: false,
             options: PartOptions { writer, ..PartOptions::default() },
+            waited: Duration::ZERO,
         })
     }
 
@@ -122,7 +125,10 @@ impl Spanning {
         let messages = remote
             .into_iter()
             .map(|(slots, it)| (GroupId::of(slots), Message::command(session.ctx(), &self.options, it)));
-        self.txn.run_ahead(messages).await.map_err(command_error)
+        let started = Instant::now();
+        let result = self.txn.run_ahead(messages).await;
+        self.waited += started.elapsed();
+        result.map_err(command_error)
     }
 
     /// Adds the keys of WATCH to the attempt. Returns false if one has changed.
@@ -183,6 +189,7 @@ pub async fn commit<T>(
     receipt: impl Fn(&T, ReceiptOrder) -> Vec<u8>,
 ) -> Result<Option<T>, CommandError> {
     let (mut deadline_ms, mut conflicts, mut used) = (None, 0, BTreeSet::<GroupId>::new());
+    let mut has_waited = !watched.is_empty();
     loop {
         let attempted = async {
             let (mut spanning, mut attempt) = (Spanning::new(session)?, ScriptAttempt::default());
@@ -191,6 +198,9 @@ pub async fn commit<T>(
             }
             if !spanning.watch(session, &mut attempt, watched).await? {
                 return Ok(None);
+            }
+            if std::mem::take(&mut has_waited) {
+                (scheduler.running_since_ms, spanning.waited) = (session.monotonic_ms(), Duration::ZERO);
             }
             scheduler.spanning = Some(spanning);
             let result = body(session, &mut attempt, scheduler).await;
@@ -212,13 +222,17 @@ pub async fn commit<T>(
         };
         let now_ms = session.monotonic_ms();
         if now_ms > *deadline_ms.get_or_insert(now_ms + wait_ms_max(session)) || session.is_attempt_over() {
-            return Err(error);
+            let groups = session.cluster().map(|cluster| cluster.groups()).filter(|_| error == UNAVAILABLE);
+            let down = groups.and_then(|groups| used.iter().find(|group| groups.leader_of(**group).is_none()));
+            return Err(down.map_or(error, |group| {
+                CommandError::text(format!("CLUSTERDOWN group {group} has no leader; nothing was written"))
+            }));
         }
         conflicts = if error == CONFLICT { conflicts + 1 } else { 0 };
         if error == CONFLICT && used.is_empty() && !met_intent {
             scheduler.record_conflict(session).await;
         } else {
-            scheduler.wrote = false;
+            (scheduler.wrote, has_waited) = (false, true);
             let bound_us = if error == CONFLICT { 1000 << conflicts.min(5) } else { 40_000 };
             session.sleep(Duration::from_micros(fastrand::u64(..bound_us))).await;
         }

@@ -7,6 +7,7 @@ mod streams;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use corering_engine::slots::{SlotRange, slot_of};
 use corering_exec::SCRATCH;
@@ -97,7 +98,10 @@ impl Spanning {
     }
 
     pub(super) async fn send(&mut self, messages: Vec<(GroupId, Vec<u8>)>) -> Outcome<Vec<Vec<u8>>> {
-        super::participant::send(&mut self.txn, messages).await.map_err(command_error)
+        let started = Instant::now();
+        let replies = super::participant::send(&mut self.txn, messages).await;
+        self.waited += started.elapsed();
+        replies.map_err(command_error)
     }
 
     /// The groups must differ.

@@ -510,9 +510,12 @@ impl Forwarder {
     }
 
     fn give_up(&mut self, session: &mut Session) {
-        let refusal = match &*self.link.link_error.borrow() {
-            Some(error) => format!("CLUSTERDOWN the leader cannot be reached: {error}"),
-            None => NO_LEADER.to_owned(),
+        let group = self.thread.node.groups.is_grown().then_some(self.link.group);
+        let refusal = match (group, &*self.link.link_error.borrow()) {
+            (None, Some(error)) => format!("CLUSTERDOWN the leader cannot be reached: {error}"),
+            (None, None) => NO_LEADER.to_owned(),
+            (Some(group), Some(error)) => format!("CLUSTERDOWN the leader of group {group} cannot be reached: {error}"),
+            (Some(group), None) => format!("CLUSTERDOWN group {group} has no leader that this node can reach"),
         };
         let unknown = refusal.replacen("CLUSTERDOWN", "UNKNOWN the command may or may not have been executed:", 1);
         let reply_mode = session.swap_reply_mode(if self.batch.is_muted { ReplyMode::Off } else { ReplyMode::On });
