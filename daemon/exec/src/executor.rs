@@ -336,7 +336,7 @@ impl CommandExecutor {
     fn visit_one(&mut self, key: &[u8], visit: &mut dyn KeyVisitor) -> CommandResult {
         self.inspect_in_place(key, |found, reply| {
             visit.begin(1, reply);
-            visit.visit(found, reply);
+            visit.visit(found, reply)?;
             visit.end(reply);
             Ok(())
         })

@@ -7,9 +7,9 @@ use corering_resp::Reply;
 
 use super::cell::Response;
 use super::context::CommandContext;
-use super::errors::{CommandError, CommandResult};
+use super::errors::CommandResult;
 use super::key_view::KeyView;
-use super::operation::Operation;
+use super::operation::{Operation, lift_engine_error};
 
 /// Number of entries to scan between yields.
 pub const ENTRIES_PER_YIELD: usize = 256;
@@ -17,10 +17,9 @@ pub const ENTRIES_PER_YIELD: usize = 256;
 /// A visitor of the keys that a command names, in order.
 pub trait KeyVisitor: Send {
     fn begin(&mut self, keys: usize, reply: &mut Reply<'_>);
-    fn visit(&mut self, found: &KeyView<'_>, reply: &mut Reply<'_>);
+    /// After an error, the caller discards the reply.
+    fn visit(&mut self, found: &KeyView<'_>, reply: &mut Reply<'_>) -> CommandResult;
     fn end(&mut self, _: &mut Reply<'_>) {}
-    /// Handles a key that cannot be read.
-    fn fail(&mut self, error: CommandError, reply: &mut Reply<'_>) -> CommandResult;
 }
 
 /// A query that the engine may be able to answer without a scan.
@@ -57,7 +56,9 @@ pub fn visitor_op<K: AsRef<[u8]>>(mut visitor: Box<dyn KeyVisitor>, keys: &[K], 
         let mut reply = Reply::new(&mut bytes, form);
         visitor.begin(keys.len(), &mut reply);
         for key in &keys {
-            visitor.visit(&KeyView::new(tx, keyspace, key)?, &mut reply);
+            if let Err(error) = visitor.visit(&KeyView::new(tx, keyspace, key)?, &mut reply) {
+                return lift_engine_error(Err(error));
+            }
         }
         visitor.end(&mut reply);
         Ok((Response::encoded(bytes, max), Vec::new()))

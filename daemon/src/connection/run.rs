@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use corering_engine::services::Waiting;
-use corering_engine::{Error, Tx};
+use corering_engine::{Error, Snapshot, Tx};
 use corering_exec::blocked_clients::{BlockRequest, WaitGuard, WaitOutcome};
 use corering_exec::cell::Response;
 use corering_exec::entry_range::EntryRange;
@@ -19,7 +19,7 @@ use corering_exec::service_call::CallKind;
 use corering_exec::wait::{BlockingPop, WaitDeadline};
 use corering_exec::work::{RangeRead, Work, WorkKind};
 use corering_exec::{flush, scan};
-use corering_resp::Request;
+use corering_resp::{Reply, Request};
 use futures_lite::future;
 
 use super::session::Session;
@@ -153,10 +153,8 @@ impl Session {
                 KeyView::new(view, keyspace, key)?
                     .with_collection(value_type, |collection| shape.write(collection, &chunk, &mut reply))
             });
-            // The header is already sent, so the client would mistake an error for an element.
             if let Err(error) = written.map_err(CommandError::from).and_then(|written| written) {
-                tracing::error!(error.message = %String::from_utf8_lossy(error.as_bytes()), "cannot complete a partly sent reply; closing the connection");
-                self.abandon();
+                self.abandon_reply(&error);
                 return Ok(());
             }
             self.flush_and_yield().await?;
@@ -165,26 +163,59 @@ impl Session {
         Ok(())
     }
 
+    /// A key that cannot be read fails the whole command. So the reply is held back until all keys
+    /// are known to be readable.
     async fn visit(&mut self, keys: &[&[u8]], mut visit: Box<dyn KeyVisitor>) -> CommandResult {
         let (snapshot, keyspace) = (self.client().view()?, self.keyspace());
-        let client = self.client().clone();
-        visit.begin(keys.len(), &mut self.reply());
+        let (client, form) = (self.client().clone(), self.ctx().form());
+        let (mut held, mut are_readable) = (Vec::new(), false);
+        visit.begin(keys.len(), &mut Reply::new(&mut held, form));
         for (i, key) in keys.iter().enumerate() {
             let visited = client.look_at(&snapshot, key, |view| {
                 let found = KeyView::new(view, keyspace, key)?;
                 self.count_lookup(key, found.value.is_some());
-                visit.visit(&found, &mut self.reply());
-                Ok(())
+                visit.visit(&found, &mut Reply::new(&mut held, form))
             });
-            if let Err(error) = visited.flatten() {
-                visit.fail(error.into(), &mut self.reply())?;
+            match visited.map_err(CommandError::from).flatten() {
+                Err(error) if are_readable => {
+                    self.abandon_reply(&error);
+                    return Ok(());
+                }
+                visited => visited?,
             }
-            if self.is_output_full() || CommandExecutor::should_yield(i + 1) {
+            if held.len() >= CHUNK_BYTES {
+                if !std::mem::replace(&mut are_readable, true) {
+                    self.check_readable(&snapshot, &keys[i + 1..]).await?;
+                }
+                self.reply().raw(&held);
+                held.clear();
+                self.flush_and_yield().await?;
+            } else if CommandExecutor::should_yield(i + 1) {
                 self.flush_and_yield().await?;
             }
         }
-        visit.end(&mut self.reply());
+        visit.end(&mut Reply::new(&mut held, form));
+        self.reply().raw(&held);
         Ok(())
+    }
+
+    async fn check_readable(&mut self, snapshot: &Snapshot, keys: &[&[u8]]) -> CommandResult {
+        for (i, key) in keys.iter().enumerate() {
+            let read = self.client().look_at(snapshot, key, |view| {
+                let found = KeyView::new(view, self.keyspace(), key)?;
+                found.with_full_value(|value| value.map_or(0, |value| value.bytes.len()))
+            });
+            if read?? >= CHUNK_BYTES || CommandExecutor::should_yield(i + 1) {
+                self.flush_and_yield().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The header is already sent, so the client would mistake an error for an element.
+    fn abandon_reply(&mut self, error: &CommandError) {
+        tracing::error!(error.message = %String::from_utf8_lossy(error.as_bytes()), "cannot complete a partly sent reply; closing the connection");
+        self.abandon();
     }
 
     async fn key_scan(&mut self, mut key_scan: Box<dyn KeyScan>) -> CommandResult {

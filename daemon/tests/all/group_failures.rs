@@ -5,8 +5,8 @@ use std::process::{Command, Stdio};
 
 use crate::cluster_groups::{admin, expect, text};
 use crate::common::cluster::Cluster;
-use crate::common::{Client, until};
-use crate::group_operations::{await_status, first_node, join, metric, tool};
+use crate::common::{Client, Server, until};
+use crate::group_operations::{await_status, damage_largest_table, first_node, join, metric, set_random, tool};
 
 /// Three nodes with the groups 0 and 8192, which have the keys `b` and `a`.
 fn two_groups(flags: &[&'static str]) -> Cluster {
@@ -99,4 +99,26 @@ fn a_group_without_a_leader_is_named_and_keeps_no_other_busy() {
         let waited = text(&client.cmd("WAIT 2 0"));
         assert!(reply.split('|').any(|start| waited.starts_with(start)), "{waited}");
     }
+}
+
+/// A coordinator would turn an error within a group's array into a missing key.
+#[test]
+fn a_damaged_key_fails_the_whole_of_an_mget() {
+    let home = tempfile::tempdir().unwrap();
+    let (dir, flags) = (home.path().join("data"), ["--shards", "1"]);
+    let mut server = Server::start_in(&dir, &flags);
+    (0..20).for_each(|number| drop(set_random(&mut server.client(), number)));
+    server.client().ok("SAVE");
+    assert!(server.stop().success());
+    damage_largest_table(&dir.join(corering_engine::layout::ShardPaths::of(corering_engine::ShardId(0)).tables));
+    let server = Server::start_in(&dir, &flags);
+    let mut client = server.client();
+    let (damaged, intact): (Vec<_>, Vec<_>) =
+        (0..20).map(|number| format!("key:{number}")).partition(|key| client.cmd(&format!("GET {key}")).is_error());
+    // The last reply is too long to be held back.
+    for before in [0, 1, intact.len()] {
+        let keys = format!("{} {}", intact[..before].join(" "), damaged[0]);
+        assert!(client.cmd(&format!("MGET {}", keys.trim())).is_error(), "after {before} keys");
+    }
+    assert_eq!(client.cmd(&format!("MGET {}", intact.join(" "))).as_array().unwrap().len(), intact.len());
 }

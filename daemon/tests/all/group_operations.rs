@@ -71,7 +71,7 @@ pub fn set_random(client: &mut Client, number: u64) -> Value {
     client.call(&[b"SET".to_vec(), format!("key:{number}").into_bytes(), value])
 }
 
-fn damage_largest_table(dir: &Path) {
+pub fn damage_largest_table(dir: &Path) {
     let tables = dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
     let path = tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
     let mut bytes = std::fs::read(&path).unwrap();

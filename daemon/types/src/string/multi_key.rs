@@ -71,16 +71,8 @@ impl KeyVisitor for MgetVisitor {
         reply.array(keys);
     }
 
-    fn visit(&mut self, found: &KeyView<'_>, reply: &mut Reply<'_>) {
-        if let Err(error) = found.with_full_value(|value| reply_string(value, reply)) {
-            reply.error(error.as_bytes());
-        }
-    }
-
-    /// The array length has already been written, so the error replaces this element.
-    fn fail(&mut self, error: CommandError, reply: &mut Reply<'_>) -> CommandResult {
-        reply.error(error.as_bytes());
-        Ok(())
+    fn visit(&mut self, found: &KeyView<'_>, reply: &mut Reply<'_>) -> CommandResult {
+        found.with_full_value(|value| reply_string(value, reply))
     }
 }
 
@@ -96,16 +88,13 @@ impl KeyVisitor for ExistsVisitor {
         self.0 = 0;
     }
 
-    fn visit(&mut self, found: &KeyView<'_>, _: &mut Reply<'_>) {
+    fn visit(&mut self, found: &KeyView<'_>, _: &mut Reply<'_>) -> CommandResult {
         self.0 += i64::from(found.value.is_some());
+        Ok(())
     }
 
     fn end(&mut self, reply: &mut Reply<'_>) {
         reply.integer(self.0);
-    }
-
-    fn fail(&mut self, error: CommandError, _: &mut Reply<'_>) -> CommandResult {
-        Err(error)
     }
 }
 
