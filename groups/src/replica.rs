@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use corering_engine::event::Event;
+use corering_engine::raft::format::peer::Frame as RaftFrame;
+use corering_engine::raft::protocol::Message;
 use corering_engine::raft::{LogId, LogIndex, RaftError, RaftGroup as _, RaftNode, RaftOptions, RaftTasks, Term};
 use corering_engine::replication::format::split::{ChildVoter, Split, SplitEntry};
 use corering_engine::replication::{
@@ -32,6 +34,8 @@ pub struct LocalReplica {
     pub monitor: Arc<HealthMonitor>,
     /// Ends [`Groups::follow_and_lead`], once the replica follows. The root group's leader resigns for that.
     pub stop: Event,
+    /// A quarantined replica has heard from a leader that knows this node under another replica id.
+    is_superseded: Event,
     pub(crate) host: Arc<dyn Host>,
     pub(crate) acknowledgements: Mutex<Acknowledgements>,
     state: Mutex<ReplicaState>,
@@ -83,8 +87,11 @@ impl LocalReplica {
         let reads = ReplicaReads::new(&host, Arc::clone(&raft) as _, Arc::clone(&peers));
         let monitor = HealthMonitor::new(&host, Arc::clone(&raft) as _, peers, options);
         let state = Mutex::new(ReplicaState { slots, client: None, leader: None });
-        let (stop, acknowledgements) = Default::default();
-        Ok((Arc::new(LocalReplica { group, raft, reads, monitor, stop, host, acknowledgements, state }), tasks))
+        let (stop, is_superseded, acknowledgements) = Default::default();
+        Ok((
+            Arc::new(LocalReplica { group, raft, reads, monitor, stop, is_superseded, host, acknowledgements, state }),
+            tasks,
+        ))
     }
 
     pub fn on_frame(&self, frame: &ReceivedFrame) {
@@ -93,6 +100,10 @@ impl LocalReplica {
             && let Err(reason) = self.raft.on_frame(frame)
         {
             tracing::debug!("ignored a frame that is not for this node: {reason}");
+            let is_from_leader = |frame: RaftFrame| matches!(frame.message, Message::Heartbeat { term, .. } if term >= self.raft.status().term);
+            if self.raft.quarantine_cause().is_some() && RaftFrame::decode(&frame.frame).is_ok_and(is_from_leader) {
+                self.is_superseded.set();
+            }
         }
     }
 
@@ -113,7 +124,7 @@ impl LocalReplica {
     /// replaced by a snapshot.
     pub async fn await_rebuild(&self, executor: &dyn Executor) -> Ended {
         let allowed = async {
-            self.raft.await_needs_snapshot().await;
+            or(self.raft.await_needs_snapshot(), self.is_superseded.wait()).await;
             // These tables may be the last intact ones. Every replica reports within a second.
             let reports = || executor.sleep(std::time::Duration::from_millis(1200));
             reports().await;

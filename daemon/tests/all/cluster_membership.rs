@@ -86,21 +86,38 @@ pub fn copy_of(dir: &Path) -> PathBuf {
     copy
 }
 
+fn can_lose_a_voter(cluster: &Cluster) -> bool {
+    cluster.status().is_some_and(|status| text(field(&status, "advice")).starts_with("1 of 3 voters can fail"))
+}
+
 #[test]
 fn the_leader_can_fail_as_soon_as_the_status_counts_a_restored_node() {
     let mut cluster = Cluster::new(&["--failover", "1500"]);
-    let (leader, is_safe) = (cluster.leader(), |cluster: &Cluster| {
-        cluster.status().is_some_and(|status| text(field(&status, "advice")).starts_with("1 of 3 voters can fail"))
-    });
+    let leader = cluster.leader();
     let [restored, other] = [1, 2].map(|offset| (leader + offset) % NODES);
-    until("all voters count", || is_safe(&cluster));
+    until("all voters count", || can_lose_a_voter(&cluster));
     cluster.nodes[restored].take().unwrap().kill();
     restore_from(&copy_of(&cluster.dir(restored)), &cluster.dir(restored));
     cluster.start(restored, &[]);
     // The status is then requested through another node.
     let node = cluster.nodes[restored].take();
-    until("all voters count again", || is_safe(&cluster));
+    until("all voters count again", || can_lose_a_voter(&cluster));
     cluster.nodes[leader].take().unwrap().kill();
     until("a write succeeds", || !Client::connect(cluster.port(other)).cmd("SET k 1").is_error());
     drop(node);
+}
+
+#[test]
+fn a_copy_from_before_the_last_rebuild_is_rebuilt_too() {
+    let mut cluster = Cluster::new(&["--failover", "1500"]);
+    cluster.stop(2);
+    let copy = copy_of(&cluster.dir(2));
+    for rebuilds in 1..3 {
+        cluster.nodes[2] = None;
+        restore_from(&copy, &cluster.dir(2));
+        cluster.start(2, &[]);
+        let log = || cluster.nodes[2].as_ref().unwrap().log_text();
+        until("the node is rebuilt", || log().matches("rebuilding it from a snapshot").count() == rebuilds);
+        until("it votes", || can_lose_a_voter(&cluster));
+    }
 }
