@@ -4,6 +4,7 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
 use crate::cluster_groups::{admin, expect, text};
+use crate::cluster_membership::{copy_of, restore_from};
 use crate::common::cluster::Cluster;
 use crate::common::{Client, Server, until};
 use crate::group_operations::{await_status, damage_largest_table, first_node, join, metric, set_random, tool};
@@ -121,4 +122,31 @@ fn a_damaged_key_fails_the_whole_of_an_mget() {
         assert!(client.cmd(&format!("MGET {}", keys.trim())).is_error(), "after {before} keys");
     }
     assert_eq!(client.cmd(&format!("MGET {}", intact.join(" "))).as_array().unwrap().len(), intact.len());
+}
+
+#[test]
+fn a_node_that_restarts_without_a_root_quorum_serves_a_healthy_group_or_says_why_not() {
+    let mut cluster = two_groups(&[]);
+    // Group 0 needs only node 0 from now on, and the root group needs node 1 too.
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    tool(0, &["cluster", "alone", "--group", "0"], &[&cluster.dir(0)]);
+    (0..2).for_each(|node| cluster.start(node, &[]));
+    until("a write succeeds", || !Client::connect(cluster.port(1)).cmd("SET b 1").is_error());
+    let (node_file, library) =
+        (cluster.dir(1).join("node"), "#!lua name=a\nredis.register_function('f', function() end)");
+    let outdated = std::fs::read(&node_file).unwrap();
+    until("the catalog changes", || {
+        !Client::connect(cluster.port(1)).call(&["FUNCTION", "LOAD", "REPLACE", library]).is_error()
+    });
+    cluster.nodes[1] = None;
+    restore_from(&copy_of(&cluster.dir(1)), &cluster.dir(1));
+    await_status(&cluster, "no leader: ");
+    for reply in ["1", "CLUSTERDOWN this node lacks the latest users and settings"] {
+        cluster.start(1, &[]);
+        let mut client = Client::connect(cluster.port(1));
+        until(reply, || text(&client.cmd("GET b")).starts_with(reply));
+        expect(&mut client, "PING => PONG");
+        cluster.nodes[1] = None;
+        std::fs::write(&node_file, &outdated).unwrap();
+    }
 }

@@ -173,7 +173,8 @@ impl Catalog {
         let update = Update { snapshot: &snapshot, edits: snapshot::diff(&before.entries, &snapshot.entries), arrival };
         // `LiveAccess` comes last, because it may copy the state of a service at any time.
         listeners.iter().rev().filter_map(Weak::upgrade).for_each(|listener| listener.apply(&update));
-        if update.touches_rights()
+        // After a restart, the leaders of data groups accept this node only with their `rights_version`.
+        if (update.touches_rights() || snapshot.rights_version != before.rights_version)
             && let Err(failure) = self.peers.update_identity(|node| node.catalog = Arc::new(snapshot.rights_only()))
         {
             tracing::warn!(

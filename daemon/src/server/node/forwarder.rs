@@ -37,6 +37,9 @@ use crate::server::admin::{NO_LEADER, STATUS_WAIT_MAX};
 /// How often a command that is blocked in one group reopens the connection's other sessions.
 const OTHERS_INTERVAL: Duration = Duration::from_millis(100);
 
+const LACKS_CATALOG: &str =
+    "CLUSTERDOWN this node lacks the latest users and settings, which only the root group's leader can send it";
+
 /// The connection's session at another node.
 struct RemoteSession {
     uplink: Rc<Uplink>,
@@ -70,6 +73,8 @@ pub struct Forwarder {
     pub standing: Standing,
     /// The leader has refused the rest of the batch, which is for other groups.
     is_misrouted: bool,
+    /// The leader has not admitted the batch, because this node's catalog stays outdated.
+    lacks_catalog: bool,
     /// While this is set, it gets the leader's output in place of the client.
     pub captured: Option<Vec<u8>>,
     /// The end of the slots of the data group's leader that answered last.
@@ -97,6 +102,7 @@ impl Forwarder {
             pause_at: u16::MAX,
             standing: Standing::default(),
             is_misrouted: false,
+            lacks_catalog: false,
             captured: None,
             slots_end: None,
             batch: Batch::default(),
@@ -202,11 +208,15 @@ impl Forwarder {
     }
 
     /// Checks the login again once this node knows the users that the leader knows (law 28).
-    async fn admit_again(&self, session: &mut Session, channel: &Channel, wanted: u64) {
+    async fn admit_again(&mut self, session: &mut Session, channel: Rc<Channel>, wanted: u64) {
         let (catalog, started) = (&self.thread.node.catalog, Instant::now());
         while catalog.version() < wanted && !channel.link.is_closed() {
             if started.elapsed() > self.thread.leader_wait() {
-                return session.close_after_reply();
+                if self.is_root() || self.batch.is_answered() {
+                    return session.close_after_reply();
+                }
+                (self.remote, self.lacks_catalog) = (None, true);
+                return self.on_leader_lost(session);
             }
             session.sleep(POLL_INTERVAL).await;
         }
@@ -275,7 +285,9 @@ impl Forwarder {
         while let Some(remote) = &self.remote {
             match remote.channel.next_frame() {
                 Some(Frame::Output(output)) => self.apply(session, output),
-                Some(Frame::Outdated(wanted)) => Box::pin(self.admit_again(session, &remote.channel, wanted)).await,
+                Some(Frame::Outdated(wanted)) => {
+                    Box::pin(self.admit_again(session, Rc::clone(&remote.channel), wanted)).await
+                }
                 Some(Frame::Misrouted(())) => self.is_misrouted = true,
                 Some(frame) => self.on_group_frame(session, frame),
                 None if remote.channel.link.is_closed() => {
@@ -375,7 +387,7 @@ impl Forwarder {
             if self.batch.answered >= self.pause_at {
                 return None;
             }
-            if !Box::pin(self.wait_for_leader(session)).await {
+            if self.lacks_catalog || !Box::pin(self.wait_for_leader(session)).await {
                 self.give_up(session);
                 break;
             }
@@ -512,11 +524,13 @@ impl Forwarder {
     fn give_up(&mut self, session: &mut Session) {
         let group = self.thread.node.groups.is_grown().then_some(self.link.group);
         let refusal = match (group, &*self.link.link_error.borrow()) {
+            _ if self.lacks_catalog => LACKS_CATALOG.to_owned(),
             (None, Some(error)) => format!("CLUSTERDOWN the leader cannot be reached: {error}"),
             (None, None) => NO_LEADER.to_owned(),
             (Some(group), Some(error)) => format!("CLUSTERDOWN the leader of group {group} cannot be reached: {error}"),
             (Some(group), None) => format!("CLUSTERDOWN group {group} has no leader that this node can reach"),
         };
+        self.lacks_catalog = false;
         let unknown = refusal.replacen("CLUSTERDOWN", "UNKNOWN the command may or may not have been executed:", 1);
         let reply_mode = session.swap_reply_mode(if self.batch.is_muted { ReplyMode::Off } else { ReplyMode::On });
         for request in self.batch.commands.iter().skip(self.batch.answered.into()) {
