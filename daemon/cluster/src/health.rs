@@ -80,11 +80,10 @@ fn was_removed(node: &Node, key: &Fingerprint, request: &Value) -> bool {
 
 /// Checks one node and records the result.
 pub(super) fn check(node: &Node, other: &NodeInfo) {
-    let mut result = exchange(node, &other.cluster_address, &other.key);
-    if result.is_err()
-        && let Some(hint) = node.peers.peer(&other.key).address_hint.filter(|hint| *hint != other.cluster_address)
-    {
-        result = exchange(node, &hint, &other.key).or(result);
+    let result = exchange(node, other);
+    if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::InvalidData) {
+        // The nodes may have swapped their addresses.
+        check_seed(node, &other.cluster_address);
     }
     node.peers.update_peer(&other.key, |peer| peer.unreachable = result.err().map(|error| describe_failure(&error)));
     if needs_probe(node, &other.key) {
@@ -106,8 +105,8 @@ pub(super) fn check_all(node: &Node) {
     });
 }
 
-fn exchange(node: &Node, address: &str, key: &Fingerprint) -> io::Result<()> {
-    let mut stream = node.peers.connect(address, key, CONNECT_TIMEOUT)?;
+fn exchange(node: &Node, other: &NodeInfo) -> io::Result<()> {
+    let (mut stream, key) = (node.peers.reach(other)?, &other.key);
     let request = health_message(node, key);
     // The node may have been removed during the handshake, and must not get the new secret.
     if node.peers.removals().contains(key) {

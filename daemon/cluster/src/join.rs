@@ -5,7 +5,7 @@
 //! snapshot at the next start; or a complete node.
 
 use std::io;
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, Shutdown, TcpStream, UdpSocket};
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
@@ -36,7 +36,6 @@ use super::listener::set_timeouts;
 use super::node::Node;
 use super::node_dir::NodeDir;
 use super::node_info::{NodeInfo, VERSION, format_address};
-use super::peers::CONNECT_TIMEOUT;
 use super::removals::Removals;
 use super::shared_secret::SharedSecret;
 use super::tls::{NodeTls, OutgoingStream};
@@ -192,6 +191,11 @@ fn parse_invitation(join: &str) -> Result<Invitation, Failure> {
     Invitation::parse(join).ok_or_else(|| Failure::usage(wrong))
 }
 
+/// The address in the setting `join`.
+pub fn seed_address(join: &str) -> Option<&str> {
+    join.trim().split('/').next().filter(|address| !address.is_empty())
+}
+
 /// Checks the syntax of the setting `join`, without network access.
 pub fn check_setting(join: &str, shared_secret: Option<&SharedSecret>) -> Result<(), Failure> {
     if shared_secret.is_some() && is_address(join) { Ok(()) } else { parse_invitation(join).map(drop) }
@@ -224,8 +228,8 @@ fn resolve_invitation(
     Ok(None)
 }
 
-/// Joins the cluster and receives a snapshot from the leader. `join` and `shared_secret` are for a
-/// directory that does not know its cluster yet. Returns false if `should_stop` interrupted it.
+/// Joins the cluster and receives a snapshot from the leader. A directory that knows its cluster takes
+/// only an address from `join`. Returns false if `should_stop` interrupted it.
 pub fn join(
     dir: &NodeDir,
     addresses: &AdvertisedAddresses,
@@ -238,12 +242,16 @@ pub fn join(
     let (mut lock, mut identity) = NodeIdentity::lock_and_load(dir)?;
     let tls = identity.tls()?;
     let mut targets: Vec<JoinTarget> = Vec::new();
+    // The members may have moved. Their keys keep an outdated `join` from leading into another cluster.
+    let seed = seed_address(join);
     for NodeInfo { cluster_address, key, .. } in &identity.peers {
-        targets.push(JoinTarget {
-            address: cluster_address.clone(),
-            key: key.to_vec(),
-            ticket: ticket(&identity.secret),
-        });
+        for address in [cluster_address.as_str()].into_iter().chain(seed.filter(|seed| seed != cluster_address)) {
+            targets.push(JoinTarget {
+                address: address.to_owned(),
+                key: key.to_vec(),
+                ticket: ticket(&identity.secret),
+            });
+        }
     }
     if targets.is_empty() {
         let Some(invitation) = resolve_invitation(join, shared_secret, &tls, &should_stop)? else { return Ok(false) };
@@ -279,16 +287,13 @@ pub fn join(
                     identity.save(&mut lock)?;
                     share::bootstrap(dir, &identity, member.node, algorithm)?;
                     let started_at = Instant::now();
-                    let received = mark_restoring(dir).and_then(|()| {
-                        install_snapshot(
-                            dir,
-                            member,
-                            stream,
-                            cluster_id(&identity.secret),
-                            algorithm,
-                            Arc::clone(transfer),
-                        )
-                    });
+                    let socket = stream.get_ref().try_clone().ok();
+                    let cluster = cluster_id(&identity.secret);
+                    let install = || {
+                        mark_restoring(dir)?;
+                        install_snapshot(dir, member, stream, cluster, algorithm, Arc::clone(transfer))
+                    };
+                    let Some(received) = unless_stopped(install, socket, &should_stop) else { return Ok(false) };
                     if started_at.elapsed() > JOIN_TIMEOUT {
                         // The transfer made progress, so it is worth another attempt.
                         deadline = Instant::now() + JOIN_TIMEOUT;
@@ -327,6 +332,26 @@ pub fn join(
             return Ok(false);
         }
     }
+}
+
+/// Runs a transfer over `socket`, and closes that if the process must stop. Returns `None` then.
+fn unless_stopped<T: Send>(
+    transfer: impl FnOnce() -> T + Send,
+    socket: Option<TcpStream>,
+    should_stop: impl Fn() -> bool,
+) -> Option<T> {
+    std::thread::scope(|scope| {
+        let (sender, receiver) = mpsc::channel();
+        scope.spawn(move || sender.send(transfer()).is_ok());
+        while !should_stop() {
+            match receiver.recv_timeout(RETRY_INTERVAL) {
+                Err(mpsc::RecvTimeoutError::Timeout) => {}
+                result => return result.ok(),
+            }
+        }
+        socket.inspect(|socket| drop(socket.shutdown(Shutdown::Both)));
+        None
+    })
 }
 
 /// Offers a restored share to the first node, until that has all shares. Returns false if
@@ -426,8 +451,10 @@ fn apply_join_reply(
 /// At startup, notifies the other nodes if this one has a new address, role or version, or is no
 /// longer drained. Retries on a background thread until the leader has applied the update.
 pub fn announce_node_info(node: &Arc<Node>, addresses: &AdvertisedAddresses) {
-    let status = node.root_group.status();
-    let Some(listed) = members::own_member(&status).and_then(NodeInfo::from_member) else { return };
+    let Some(listed) = listed_info(node) else {
+        let (node, addresses) = (Arc::clone(node), addresses.clone());
+        return spawn_announcer(move || announce_unlisted(&node, &addresses));
+    };
     let old_host = listed.cluster_address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
     let is_address_gone = old_host
         .parse::<IpAddr>()
@@ -438,31 +465,58 @@ pub fn announce_node_info(node: &Arc<Node>, addresses: &AdvertisedAddresses) {
         return;
     }
     let (node, addresses) = (Arc::clone(node), addresses.clone());
-    let announce = move || {
-        let info = addresses.node_info(&host.unwrap_or_else(|| await_own_host(&node)), &node.peers.tls);
-        node.peers.set_own_info(info.clone());
-        let may_be_dropped = || info.slot_port.is_some() && node.root_group.feature_level() < FeatureLevel::GROUPS;
-        let must_repeat = may_be_dropped();
-        while !try_update_info(&node, &info) {
-            std::thread::sleep(RETRY_INTERVAL);
-        }
-        // A leader of an older release drops the slot port.
-        while must_repeat && (may_be_dropped() || !try_update_info(&node, &info)) {
-            std::thread::sleep(RETRY_INTERVAL);
-        }
-        tracing::info!("the cluster has updated this node's entry; its address is {}", info.client_address);
-    };
-    if let Err(error) = std::thread::Builder::new().name("corering-moved".to_owned()).spawn(announce) {
+    spawn_announcer(move || {
+        announce(&node, &addresses.node_info(&host.unwrap_or_else(|| await_own_host(&node)), &node.peers.tls));
+    });
+}
+
+fn listed_info(node: &Node) -> Option<NodeInfo> {
+    members::own_member(&node.root_group.status()).and_then(NodeInfo::from_member)
+}
+
+fn spawn_announcer(work: impl FnOnce() + Send + 'static) {
+    if let Err(error) = std::thread::Builder::new().name("corering-moved".to_owned()).spawn(work) {
         tracing::warn!(%error, "cannot announce this node's address; the other nodes may not find it");
     }
+}
+
+/// A node gets its own entry through the log, and so never if it has joined under a wrong address. Its
+/// greetings then show the leader where to send the log.
+fn announce_unlisted(node: &Node, addresses: &AdvertisedAddresses) {
+    let info = addresses.node_info(&addresses.host.clone().unwrap_or_else(|| await_own_host(node)), &node.peers.tls);
+    node.peers.set_own_info(info.clone());
+    loop {
+        match listed_info(node) {
+            Some(listed)
+                if (&listed.client_address, &listed.cluster_address)
+                    == (&info.client_address, &info.cluster_address) =>
+            {
+                return;
+            }
+            Some(_) => return announce(node, &info),
+            None => std::thread::sleep(RETRY_INTERVAL),
+        }
+    }
+}
+
+fn announce(node: &Node, info: &NodeInfo) {
+    node.peers.set_own_info(info.clone());
+    let may_be_dropped = || info.slot_port.is_some() && node.root_group.feature_level() < FeatureLevel::GROUPS;
+    let must_repeat = may_be_dropped();
+    while !try_update_info(node, info) {
+        std::thread::sleep(RETRY_INTERVAL);
+    }
+    // A leader of an older release drops the slot port.
+    while must_repeat && (may_be_dropped() || !try_update_info(node, info)) {
+        std::thread::sleep(RETRY_INTERVAL);
+    }
+    tracing::info!("the cluster has updated this node's entry; its address is {}", info.client_address);
 }
 
 /// Waits until another node is reachable and returns the local address of that connection.
 fn await_own_host(node: &Node) -> String {
     loop {
-        let local = |(_, other): &(_, NodeInfo)| {
-            node.peers.connect(&other.cluster_address, &other.key, CONNECT_TIMEOUT).ok()?.get_ref().local_addr().ok()
-        };
+        let local = |(_, other): &(_, NodeInfo)| node.peers.reach(other).ok()?.get_ref().local_addr().ok();
         if let Some(address) = node.peers.others().iter().find_map(local) {
             return address.ip().to_canonical().to_string();
         }

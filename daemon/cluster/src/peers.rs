@@ -261,6 +261,14 @@ impl PeerDirectory {
         self.resolver.connect(address, || address.to_socket_addrs(), connect_to)
     }
 
+    /// Connects to a node at its address, or else where it was last seen.
+    pub(super) fn reach(&self, other: &NodeInfo) -> io::Result<OutgoingStream> {
+        self.connect(&other.cluster_address, &other.key, CONNECT_TIMEOUT).or_else(|error| {
+            let hint = self.peer(&other.key).address_hint.filter(|hint| *hint != other.cluster_address);
+            hint.and_then(|hint| self.connect(&hint, &other.key, CONNECT_TIMEOUT).ok()).ok_or(error)
+        })
+    }
+
     /// Sends a request to another node on a new connection and returns the reply.
     pub fn call(&self, other: &NodeInfo, request: &Value) -> io::Result<Value> {
         let mut stream = self.connect(&other.cluster_address, &other.key, CONNECT_TIMEOUT)?;

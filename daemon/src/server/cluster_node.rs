@@ -123,7 +123,7 @@ pub fn run(program: &mut ProcessState) -> Result<(), Failure> {
     metrics.set_node(Arc::downgrade(&node), settings.dir.clone());
     listener::start(cluster_listeners, &node, admin::run_forwarded)?;
     join::announce_node_info(&node, &addresses);
-    monitor::start(&node, settings.join.as_ref().and_then(|join| join.trim().split('/').next()).map(str::to_owned))?;
+    monitor::start(&node, settings.join.as_deref().and_then(join::seed_address).map(str::to_owned))?;
     let (threads, listening_on) = start_threads(program, &node)?;
     metrics.set_clients(&threads.shared);
     node.start_groups(Arc::new(DataGroups::new(threads.clone())))?;

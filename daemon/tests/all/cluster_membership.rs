@@ -1,11 +1,14 @@
 //! Cluster membership with real processes: which nodes may join, and which of them vote.
 
+use std::io::Read as _;
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use crate::cluster_groups::text;
 use crate::common::cluster::{Cluster, NODES, field};
-use crate::common::{Client, until};
+use crate::common::{Client, KillOnDrop, until};
+use crate::group_operations::{first_node, join, set_random, status};
 
 #[test]
 fn a_learner_joins_with_the_shared_secret_and_votes_only_after_promotion() {
@@ -120,4 +123,62 @@ fn a_copy_from_before_the_last_rebuild_is_rebuilt_too() {
         until("the node is rebuilt", || log().matches("rebuilding it from a snapshot").count() == rebuilds);
         until("it votes", || can_lose_a_voter(&cluster));
     }
+}
+
+#[test]
+fn nodes_that_take_each_others_addresses_find_each_other() {
+    let mut cluster = Cluster::new(&["--failover", "1500"]);
+    cluster.nodes.iter_mut().for_each(|node| *node = None);
+    cluster.ports[..NODES].rotate_left(1);
+    (0..NODES).for_each(|node| cluster.start(node, &[]));
+    until("all voters count", || can_lose_a_voter(&cluster));
+}
+
+#[test]
+fn a_node_that_has_joined_under_a_wrong_address_can_correct_it() {
+    let mut cluster = first_node(&[], &[], |_| ());
+    let _wrong = TcpListener::bind(("127.0.0.2", cluster.ports[1].1)).unwrap();
+    join(&mut cluster, 1, &["--announce", "127.0.0.2"]);
+    until("the node is listed", || cluster.roles().len() == 2);
+    cluster.nodes[1] = None;
+    cluster.start(1, &[]);
+    until("it has the log", || cluster.lag(1) == Some(0) && !status(&cluster).contains("127.0.0.2"));
+}
+
+#[test]
+fn a_node_that_is_being_rebuilt_finds_moved_nodes_by_join() {
+    let mut cluster = first_node(&[], &[], |_| ());
+    join(&mut cluster, 1, &[]);
+    cluster.nodes.iter_mut().for_each(|node| *node = None);
+    let node_file = cluster.dir(1).join("node");
+    let identity = std::fs::read_to_string(&node_file).unwrap();
+    std::fs::write(node_file, identity.replace(r#""is_left_behind":false"#, r#""is_left_behind":true"#)).unwrap();
+    cluster.ports.swap(0, NODES);
+    cluster.start(0, &[]);
+    until("the new address is listed", || status(&cluster).contains(&format!(":{} ", cluster.port(0))));
+    join(&mut cluster, 1, &[]);
+    assert_eq!(cluster.nodes[1].as_ref().unwrap().log_text().matches("joined the cluster").count(), 2);
+}
+
+#[test]
+fn a_node_stops_in_the_middle_of_a_stalled_snapshot() {
+    let cluster = first_node(&[], &[], |_| ());
+    (0..10).for_each(|number| drop(set_random(&mut Client::connect(cluster.port(0)), number)));
+    // A snapshot consists of tables.
+    Client::connect(cluster.port(0)).ok("SAVE");
+    until("the cluster accepts joins", || cluster.logs().contains("now apply to all nodes"));
+    let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+    let invitation = cluster.invitation("invite");
+    let (leader, rest) = invitation.split_once('/').unwrap();
+    let (port, cluster_port) = cluster.ports[1];
+    let mut node = Command::new(env!("CARGO_BIN_EXE_corering"));
+    node.args(["serve", "--port", &port.to_string(), "--cluster-port", &cluster_port.to_string(), "--dir"]);
+    node.arg(cluster.dir(1)).args(["--join", &format!("{}/{rest}", proxy.local_addr().unwrap())]);
+    let mut node = KillOnDrop(node.stderr(Stdio::null()).spawn().unwrap());
+    let (near, far) = (proxy.accept().unwrap().0, TcpStream::connect(leader).unwrap());
+    let mut upstream = (near.try_clone().unwrap(), far.try_clone().unwrap());
+    std::thread::spawn(move || std::io::copy(&mut upstream.0, &mut upstream.1));
+    assert_eq!(std::io::copy(&mut (&far).take(300_000), &mut &near).unwrap(), 300_000);
+    assert!(Command::new("kill").arg(node.0.id().to_string()).status().unwrap().success());
+    until("the node has stopped", || node.0.try_wait().unwrap().is_some_and(|status| status.success()));
 }
