@@ -118,7 +118,12 @@ impl Groups {
             self.balancer.lock().requested.retain(|other| *other != slots);
             return Err(format!("node {node} has too little free space for a second copy of the group"));
         }
-        let requested = &mut self.balancer.lock().requested;
+        let (view, mut balancer) = (self.view(), self.balancer.lock());
+        let requested = &mut balancer.requested;
+        if let Some(reason) = view.split_refusal(slots) {
+            requested.retain(|other| *other != slots);
+            return Err(reason.to_owned());
+        }
         requested.extend((!requested.contains(&slots)).then_some(slots));
         Ok(())
     }
@@ -177,16 +182,27 @@ impl Groups {
         plan
     }
 
-    fn due_splits(&self, view: &View, layout: &Layout) -> Vec<SlotRange> {
+    /// The groups that are too large for this many nodes, or that an operator wants halved.
+    fn wanted_splits(&self, view: &View, layout: &Layout) -> Vec<SlotRange> {
         let wanted = groups_wanted(layout.active().count(), self.policy(view).groups_per_node);
         let requested = self.balancer.lock().requested.clone();
-        let is_due =
+        let is_wanted =
             |slots: &SlotRange| usize::from(slots.len()) > usize::from(SLOTS) / wanted || requested.contains(slots);
-        view.groups
-            .values()
-            .map(|group| group.slots)
-            .filter(|slots| is_due(slots) && has_room(view, *slots) && too_full_to_split(layout, *slots).is_none())
-            .collect()
+        view.groups.values().map(|group| group.slots).filter(is_wanted).collect()
+    }
+
+    fn due_splits(&self, view: &View, layout: &Layout) -> Vec<SlotRange> {
+        let is_possible = |slots: &SlotRange| {
+            has_room(view, *slots)
+                && too_full_to_split(layout, *slots).is_none()
+                && view.split_refusal(*slots).is_none()
+        };
+        self.wanted_splits(view, layout).into_iter().filter(is_possible).collect()
+    }
+
+    /// The reasons for which groups that should split do not.
+    pub fn refused_splits<'a>(&self, view: &'a View) -> Vec<&'a str> {
+        self.wanted_splits(view, &self.layout(view)).into_iter().filter_map(|slots| view.split_refusal(slots)).collect()
     }
 
     /// Drops the orders that are done or hopeless, and issues those that can start.
@@ -237,7 +253,10 @@ fn stays_in_force(
     let GroupView { slots, leader, members, .. } = &view.groups[&order.group()];
     match order {
         Order::Split(ordered) => {
-            *slots == ordered && is_recent && (members.voters.iter().all(is_up) || layout.next_repair().is_none())
+            *slots == ordered
+                && is_recent
+                && view.split_refusal(ordered).is_none()
+                && (members.voters.iter().all(is_up) || layout.next_repair().is_none())
         }
         Order::Lead { to, .. } => *leader != Some(to) && is_recent && is_up(&to),
         Order::Move(Move { from, to, .. }) => {

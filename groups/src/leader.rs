@@ -18,6 +18,7 @@ use corering_engine::slots::{SLOTS, SlotRange};
 use corering_engine::wire::Wire;
 use corering_engine::{Client, Engine, Result};
 use futures_lite::future::or;
+use parking_lot::Mutex;
 
 use crate::backup::Barrier;
 use crate::calls::{CallResult, IncomingCall};
@@ -32,7 +33,7 @@ use crate::participant::{Drafts, Participant};
 use crate::report::Order;
 use crate::snapshots::SnapshotRequest;
 use crate::tasks::run_each;
-use crate::{CallError, GroupId, Groups, LocalReplica};
+use crate::{CallError, GroupId, Groups, LocalReplica, SplitCheck};
 
 /// A learner without an order is removed after this many ticks. A new balancer may still want it.
 const STRAY_TICKS: u32 = 70;
@@ -57,6 +58,7 @@ pub struct Leader {
     pub participant: OnceLock<Box<dyn Participant>>,
     grow: Event,
     pub(crate) is_split_blocked: AtomicBool,
+    pub(crate) split_refusal: Mutex<Option<String>>,
 }
 
 /// Why a leader closes its engine.
@@ -73,6 +75,7 @@ impl Leader {
         Leader {
             group: local.group,
             is_split_blocked: AtomicBool::new(false),
+            split_refusal: Mutex::default(),
             term,
             client: engine.client(),
             key_waits: OnceLock::new(),
@@ -189,6 +192,24 @@ impl Groups {
         are_decided
     }
 
+    /// A refusal ends the order, so it is checked again without one.
+    fn may_split(&self, leader: &Leader, is_ordered: bool) -> bool {
+        if !is_ordered && leader.split_refusal.lock().is_none() {
+            return false;
+        }
+        match self.env.check_split(leader) {
+            SplitCheck::Allowed => *leader.split_refusal.lock() = None,
+            SplitCheck::Undecided => return false,
+            SplitCheck::Refused(reason) => {
+                if leader.split_refusal.lock().replace(reason.clone()).is_none() {
+                    tracing::warn!("{reason}");
+                }
+                return false;
+            }
+        }
+        true
+    }
+
     async fn await_growth(&self, leader: &Leader, executor: &dyn Executor) -> Resignation {
         loop {
             leader.grow.wait().await;
@@ -222,8 +243,9 @@ impl Groups {
             }
             let (status, order) = (leader.raft.status(), self.order_for(leader.group));
             leader.is_split_blocked.fetch_and(matches!(order, Some(Order::Split(_))), Ordering::Relaxed);
-            if let Some(Order::Split(slots)) = order
-                && let Some(halves) = slots.halves().filter(|_| leader.client.slots() == Some(slots))
+            let slots = leader.client.slots().filter(|slots| order == Some(Order::Split(*slots)));
+            if self.may_split(leader, slots.is_some())
+                && let Some(halves) = slots.and_then(SlotRange::halves)
                 && self.await_decisions(leader, executor).await
                 && self.prepare_split(leader, executor).await
             {

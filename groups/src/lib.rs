@@ -49,7 +49,7 @@ pub use key_claims::{Claim, Footprint};
 pub use key_waits::KeyWaits;
 pub use leader::Leader;
 pub use maintenance::Task;
-pub use node::{Config, Environment, Groups};
+pub use node::{Config, Environment, Groups, SplitCheck};
 pub use participant::{Draft, Participant};
 pub use pause::{RunningCommit, UNIDENTIFIED};
 pub use replica::{Ended, LocalReplica};

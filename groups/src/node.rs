@@ -16,6 +16,7 @@ use corering_engine::replication::format::health::HealthReport;
 use corering_engine::replication::until_next_period;
 use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_engine::runtime::{Clock, Executor, Host, LocalFuture, ShardMain};
+use corering_engine::slots::SlotRange;
 use corering_engine::{Error, Options, Pending, Result};
 use futures_lite::future::or;
 use parking_lot::Mutex;
@@ -48,6 +49,14 @@ pub struct Config {
     pub move_rate: u64,
 }
 
+/// Whether a group may be halved.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum SplitCheck {
+    Allowed,
+    Undecided,
+    Refused(String),
+}
+
 /// What the daemon, or the simulation, does for the groups. Futures run on the replica's thread,
 /// which also builds its proposals and so must not block.
 pub trait Environment: Send + Sync {
@@ -71,6 +80,10 @@ pub trait Environment: Send + Sync {
     /// Answers a request of [`Groups::describe_all`] for one data group. Must not block.
     fn describe(&self, _leader: &Leader, _request: String) -> Pending<String> {
         Pending::ready(Ok(String::new()))
+    }
+    /// Called at each tick while a split is ordered or refused. Must not take long.
+    fn check_split(&self, _leader: &Leader) -> SplitCheck {
+        SplitCheck::Allowed
     }
     /// A replica of a data group cannot continue, for example because its disk has failed.
     fn on_failure(&self, group: GroupId, error: Error);
@@ -239,6 +252,7 @@ impl Groups {
     fn on_message(&self, from: NodeId, message: Message) {
         match message {
             Message::Report(report) => self.on_report(from, report),
+            Message::SplitRefusals(all) => drop(self.view.lock().split_refusals.insert(from, (all, self.now_ns()))),
             Message::Call { id, group, call } => self.on_call(from, id, group, call),
             Message::Reply { id, result } => self.calls.complete(id, result),
             Message::Stream { id, event } => self.on_stream_event(from, id, event),
@@ -286,7 +300,7 @@ impl Groups {
         }
         let mut sent =
             NodeReport { run: self.root.host.random_u64(), zone: self.config.zone.clone(), ..NodeReport::default() };
-        let mut due_ns = 0;
+        let (mut due_ns, mut sent_refusals) = (0, Vec::new());
         loop {
             self.start_replicas();
             let members = self.root.raft.status().members;
@@ -308,6 +322,11 @@ impl Groups {
                 policy: self.own_policy(),
                 ..sent
             };
+            let refusals = self.own_split_refusals();
+            if refusals != sent_refusals || !refusals.is_empty() && self.now_ns() >= due_ns {
+                members.iter().for_each(|member| self.send(member.node, Message::SplitRefusals(refusals.clone())));
+                sent_refusals = refusals;
+            }
             if self.owes_report.swap(false, Ordering::Relaxed) || report.is_news(&sent) || self.now_ns() >= due_ns {
                 members.iter().for_each(|member| self.send(member.node, Message::Report(report.clone())));
                 (sent, due_ns) = (report, self.now_ns() + self.failover_ns() / 2);
@@ -316,8 +335,14 @@ impl Groups {
         }
     }
 
+    fn own_split_refusals(&self) -> Vec<(SlotRange, String)> {
+        let leaders = self.replicas().into_iter().filter_map(|replica| replica.leader());
+        leaders.filter_map(|leader| leader.client.slots().zip(leader.split_refusal.lock().clone())).collect()
+    }
+
     fn forget_absent_nodes(&self, members: &[Member]) {
         let mut view = self.view.lock();
+        view.split_refusals.retain(|_, (_, at_ns)| self.now_ns() < *at_ns + SILENT_AFTER * self.failover_ns());
         for node in Vec::from_iter(view.nodes.keys().copied().filter(|node| !self.is_reporting(&view, *node))) {
             view.forget_leader(node);
             if members.iter().all(|member| member.node != node) {

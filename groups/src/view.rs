@@ -16,6 +16,8 @@ pub struct View {
     /// The last report of each node, and its arrival by the monotonic clock, in nanoseconds.
     pub nodes: BTreeMap<NodeId, (NodeReport, u64)>,
     pub groups: BTreeMap<GroupId, GroupView>,
+    /// The last refusals that each node has sent, and their arrival.
+    pub(crate) split_refusals: BTreeMap<NodeId, (Vec<(SlotRange, String)>, u64)>,
 }
 
 #[derive(Clone, Debug)]
@@ -64,6 +66,12 @@ impl View {
     /// Whether the node has a replica with exactly these slots, and without foreign keys.
     pub fn is_pure(&self, node: NodeId, slots: SlotRange) -> bool {
         self.replica(node, GroupId::of(slots)).is_some_and(|replica| replica.slots == slots && replica.is_pure)
+    }
+
+    /// Why the leader of these slots does not halve them.
+    pub fn split_refusal(&self, slots: SlotRange) -> Option<&str> {
+        let (refusals, _) = self.split_refusals.get(&self.groups.get(&GroupId::of(slots))?.leader?)?;
+        refusals.iter().find(|(of, _)| *of == slots).map(|(_, reason)| reason.as_str())
     }
 
     /// What a node last reported about its replica of a group.

@@ -30,8 +30,11 @@ fn format_cache(cache: &Value) -> String {
         names.map(|name| field(cache, name).as_integer().unwrap_or(0));
     let name = field(cache, "name");
     let name = name.as_bytes().map(|_| format!(" ({})", printable(name))).unwrap_or_default();
+    let fullest = field(cache, "fullest-group").as_integer().zip(field(cache, "fullest-group-percent").as_integer());
+    let fullest =
+        fullest.map(|(group, percent)| format!("; group {group} uses {percent} % of its share")).unwrap_or_default();
     format!(
-        "db {db}{name}: {used} of {limit} bytes ({:.1} %{}), {}, {keys} keys, {evicted} evicted, {refused} writes refused{}\n",
+        "db {db}{name}: {used} of {limit} bytes ({:.1} %{}), {}, {keys} keys, {evicted} evicted, {refused} writes refused{fullest}{}\n",
         used as f64 * 100.0 / limit as f64,
         if shared == 1 { " of the shared maxmemory" } else { "" },
         printable(field(cache, "policy")),

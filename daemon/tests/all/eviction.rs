@@ -152,7 +152,9 @@ fn a_limit_is_validated_needs_admin_rights_and_survives_a_kill() {
     server.kill();
     let restarted = Server::start_in(server.dir(), &["--shards", "3"]);
     let report = || String::from_utf8(corering(&["cache", "--port", &restarted.port.to_string()]).stdout).unwrap();
-    assert_eq!(report(), "db 0: 50000 of 100000 bytes (50.0 %), allkeys-lfu, 50 keys, 0 evicted, 0 writes refused\n");
+    let start = "db 0: 50000 of 100000 bytes (50.0 %), allkeys-lfu, 50 keys, 0 evicted, 0 writes refused";
+    let next = if restarted.is_grown() { "; group " } else { "\n" };
+    assert!(report().starts_with(&format!("{start}{next}")), "{}", report());
     restarted.client().ok("CACHE.LIMIT 0 NONE");
     assert!(report().starts_with("no database has a limit"));
 }

@@ -348,3 +348,23 @@ fn groups_on_a_full_disk_refuse_writes_and_splits_and_then_recover() {
     until("the alert ends", || !client.cmd("SET a x").is_error() && metric(&cluster, "refuses_writes") < 1.0);
     assert!(admin(&cluster, &["balance"]).contains("with 4 groups"));
 }
+
+#[test]
+fn a_group_does_not_split_while_a_half_would_exceed_its_share_of_a_limit() {
+    let cluster = first_node(&["--groups-per-node", "4"], &[], |_| ());
+    let mut client = Client::connect(cluster.port(0));
+    expect(&mut client, "CACHE.LIMIT 0 800000 allkeys-lru => OK\nCONFIG SET maxmemory 800000 => OK");
+    let element = "x".repeat(10_000);
+    (0..25).for_each(|_| drop(client.cmd(&format!("RPUSH b {element}"))));
+    client.ok("SELECT 1");
+    (0..25).for_each(|number| client.ok(&format!("SET {{a}}{number} {element}")));
+    admin(&cluster, &["grow"]);
+    let said = admin(&cluster, &["balance"]);
+    assert!(said.contains("with 2 groups") && said.contains("of the limit of database 0"), "{said}");
+    await_status(&cluster, "group 8192 does not split, because the slots 12288-16383 hold 0.3 MB");
+    assert!(cluster.run(&["cluster", "split", "8192"]).unwrap_err().contains("0.2 MB of maxmemory"));
+    assert!(text(&client.cmd("CACHE.STATS")).contains("fullest-group 8192 fullest-group-percent 62"));
+    expect(&mut client, "SET a 1 => OK\nSELECT 0 => OK\nLLEN b => 25\nCACHE.LIMIT 0 2mb allkeys-lru => OK");
+    until("the group splits", || admin(&cluster, &["balance"]).contains("with 3 groups"));
+    expect(&mut client, "LLEN b => 25");
+}

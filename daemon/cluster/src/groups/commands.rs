@@ -141,7 +141,8 @@ fn check_balanced(groups: &Groups, view: &View) -> Result<String, Refusal> {
         return Err(Refusal::Wait(format!("{IN_PROGRESS}rebuild a replica of group {group}; {progress}")));
     }
     let health = groups.health(view, &[]);
-    let done = format!("The cluster is balanced, with {} groups.", view.groups.len());
+    let refusals = String::from_iter(groups.refused_splits(view).iter().map(|reason| format!(" But {reason}.")));
+    let done = format!("The cluster is balanced, with {} groups.{refusals}", view.groups.len());
     match status::describe_weakest(&health).filter(|_| health.iter().any(|group| group.is_under_replicated)) {
         None => Ok(done),
         Some(problem) if groups.layout(view).active().count() >= groups.policy(view).replicas => {

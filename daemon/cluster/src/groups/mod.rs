@@ -21,7 +21,7 @@ use corering_engine::raft::{Member, RaftOptions};
 use corering_engine::runtime::host::{Machine, ShardPool, SharedThread};
 use corering_engine::runtime::{Executor, Fs, Host, LocalFuture, ShardMain, off_core};
 use corering_engine::{Error, Options, Result};
-use corering_groups::{CallError, CallResult, Config, Environment, GroupId, Groups, Leader};
+use corering_groups::{CallError, CallResult, Config, Environment, GroupId, Groups, Leader, SplitCheck};
 
 use crate::chaos::{Chaos, ChaosExecutor};
 use crate::control::{ControlEvent, ControlSender};
@@ -40,6 +40,7 @@ pub trait GroupService: Send + Sync {
     fn stop(&self, leader: &Arc<Leader>);
     fn on_notice(&self, bytes: &[u8]);
     fn describe(&self, leader: &Leader, request: String) -> Pending<String>;
+    fn check_split(&self, leader: &Leader) -> SplitCheck;
 }
 
 pub(crate) fn config(peers: &PeerDirectory, raft: RaftOptions, options: &Options, machine_bytes: u64) -> Config {
@@ -144,6 +145,10 @@ impl Environment for NodeEnvironment {
         self.started
             .get()
             .map_or_else(|| Pending::ready(Err(Error::Closed)), |(_, service)| service.describe(leader, request))
+    }
+
+    fn check_split(&self, leader: &Leader) -> SplitCheck {
+        self.started.get().map_or(SplitCheck::Undecided, |(_, service)| service.check_split(leader))
     }
 
     fn on_failure(&self, group: GroupId, error: Error) {

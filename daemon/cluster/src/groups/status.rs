@@ -63,6 +63,7 @@ pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups) {
             .iter()
             .map(|node| format!("the disk of node {node} is full or nearly so, which stops the writes of its groups")),
     );
+    report.warnings.extend(groups.refused_splits(&view).into_iter().map(str::to_owned));
     report.warnings.extend(zone_warning(&groups.layout(&view)));
     report.unready.extend(view.nodes.keys().filter(|node| view.has_unready_voter(**node)).map(|node| node.0));
     report.unready.sort_unstable();

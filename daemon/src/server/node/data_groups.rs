@@ -13,9 +13,10 @@ use corering_engine::wire::Wire;
 use corering_engine::{Error, Pending};
 use corering_exec::flush;
 use corering_exec::services::{Audience, Host};
-use corering_groups::{GroupId, Groups, Leader};
+use corering_groups::{GroupId, Groups, Leader, SplitCheck};
 use parking_lot::Mutex;
 
+use super::split_check::{self, Measurement};
 use super::thread::NodeThreads;
 use crate::command::admin::group_info;
 use crate::command::spanning::blocking::Polls;
@@ -32,11 +33,12 @@ type Notice<'a> = (bool, (&'a [u8], &'a [u8]));
 pub struct DataGroups {
     threads: NodeThreads,
     serving: Mutex<HashMap<GroupId, Arc<Shared>>>,
+    measurements: Mutex<HashMap<GroupId, Option<Measurement>>>,
 }
 
 impl DataGroups {
     pub fn new(threads: NodeThreads) -> DataGroups {
-        DataGroups { threads, serving: Mutex::default() }
+        DataGroups { threads, serving: Mutex::default(), measurements: Mutex::default() }
     }
 }
 
@@ -58,6 +60,7 @@ impl GroupService for DataGroups {
     }
 
     fn stop(&self, leader: &Arc<Leader>) {
+        self.measurements.lock().remove(&leader.group);
         let shared = self.serving.lock().remove(&leader.group);
         // The commands that do not finish are repeated at the next leader.
         shared.inspect(|shared| _ = self.threads.stop_leading(shared, self.threads.node.failover));
@@ -68,6 +71,10 @@ impl GroupService for DataGroups {
             return Pending::ready(Ok(receivers::answer(&self.threads.shared.services, &request)));
         }
         group_info::describe(self.serving.lock().get(&leader.group).cloned(), request)
+    }
+
+    fn check_split(&self, leader: &Leader) -> SplitCheck {
+        split_check::check(&leader.client, self.measurements.lock().entry(leader.group).or_default())
     }
 
     fn on_notice(&self, bytes: &[u8]) {

@@ -66,6 +66,19 @@ fn sum(replies: &[Vec<u8>]) -> i64 {
     replies.iter().filter_map(|reply| decode(reply).as_integer()).sum()
 }
 
+/// A field of a cache in `CACHE.STATS`.
+fn number_in(cache: &[Value], name: &str) -> i64 {
+    let field = cache.as_chunks().0.iter().find(|[key, _]| key.as_bytes() == Some(name.as_bytes()));
+    field.and_then(|[_, value]| value.as_integer()).unwrap_or(0)
+}
+
+/// How much of its limit a cache uses, together with those of `all` that share it.
+fn percent_used(cache: &[Value], all: &[Vec<Value>]) -> i64 {
+    let shared = all.iter().filter(|it| number_in(it, "shared") == 1).map(|it| number_in(it, "used-bytes"));
+    let used = if number_in(cache, "shared") == 1 { shared.sum() } else { number_in(cache, "used-bytes") };
+    used.saturating_mul(100) / number_in(cache, "limit-bytes").max(1)
+}
+
 impl Routing<'_> {
     /// Returns false, without a reply, for any other command.
     pub async fn run_in_several_groups(&mut self, request: Request<'_>) -> Result<bool, CommandError> {
@@ -140,12 +153,16 @@ impl Routing<'_> {
     }
 
     async fn ask_all(&mut self, request: Request<'_>) -> Result<Vec<Vec<u8>>, CommandError> {
-        let (mut replies, mut slot) = (Vec::new(), self.next_group(0, request).await?);
+        Ok(self.ask_all_by_group(request).await?.into_values().collect())
+    }
+
+    async fn ask_all_by_group(&mut self, request: Request<'_>) -> Result<BTreeMap<GroupId, Vec<u8>>, CommandError> {
+        let (mut replies, mut slot) = (BTreeMap::new(), self.next_group(0, request).await?);
         while slot < SLOTS {
             let (reply, end) = self.ask(GroupId(slot), request).await?;
+            replies.insert(GroupId(slot), reply);
             slot = self.next_group(end, request).await?;
-            replies.push(reply);
-            if replies.iter().map(Vec::len).sum::<usize>() as u64 > self.session.reply_bytes_max() {
+            if replies.values().map(Vec::len).sum::<usize>() as u64 > self.session.reply_bytes_max() {
                 return Err(CommandError::fixed("ERR the reply would be longer than client-output-buffer-limit"));
             }
         }
@@ -257,11 +274,23 @@ impl Routing<'_> {
         Ok(())
     }
 
-    /// Adds up the groups' shares of each cache.
+    /// Adds up the groups' shares of each cache, and names the group that is closest to its limit.
     async fn cache_stats(&mut self, request: Request<'_>) -> CommandResult {
-        let mut caches = BTreeMap::<Option<i64>, Vec<Value>>::new();
-        for share in self.ask_all(request).await?.iter().flat_map(|reply| elements(reply)) {
-            let share = Vec::from_iter(elements(&share).iter().map(|word| decode(word)));
+        let (mut caches, mut fullest) = (BTreeMap::<Option<i64>, Vec<Value>>::new(), BTreeMap::new());
+        let mut shares = Vec::new();
+        for (group, reply) in self.ask_all_by_group(request).await? {
+            let words = |share: &Vec<u8>| Vec::from_iter(elements(share).iter().map(|word| decode(word)));
+            let own = Vec::from_iter(elements(&reply).iter().map(words));
+            for share in &own {
+                let percent = percent_used(share, &own);
+                let most = fullest.entry(number_in(share, "db")).or_insert((group, percent));
+                if percent > most.1 {
+                    *most = (group, percent);
+                }
+            }
+            shares.extend(own);
+        }
+        for share in shares {
             let cache = caches.entry(share.get(1).and_then(Value::as_integer)).or_default();
             for (total, part) in cache.chunks_mut(2).zip(share.chunks(2)) {
                 if let ([Value::Bulk(name), Value::Integer(total)], [_, Value::Integer(part)]) = (total, part) {
@@ -276,8 +305,8 @@ impl Routing<'_> {
         let (maxmemory, mut reply) = (self.session.settings().maxmemory.cast_signed(), self.session.reply());
         reply.array(caches.len());
         for cache in caches.into_values() {
-            let is_shared = cache.chunks(2).any(|field| field == [Value::Bulk(b"shared".to_vec()), Value::Integer(1)]);
-            reply.map(cache.len() / 2);
+            let is_shared = number_in(&cache, "shared") == 1;
+            reply.map(cache.len() / 2 + 2);
             for [name, value] in cache.as_chunks().0 {
                 let name = name.as_bytes().unwrap_or_default();
                 reply.bulk(name);
@@ -287,6 +316,11 @@ impl Routing<'_> {
                     Value::Integer(number) => reply.integer(*number),
                     text => reply.bulk(text.as_bytes().unwrap_or_default()),
                 }
+            }
+            let (group, percent) = fullest[&number_in(&cache, "db")];
+            for (name, number) in [("fullest-group", group.0.into()), ("fullest-group-percent", percent)] {
+                reply.bulk(name.as_bytes());
+                reply.integer(number);
             }
         }
         Ok(())

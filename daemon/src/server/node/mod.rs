@@ -15,6 +15,7 @@ mod replica_reads;
 pub mod requests;
 mod router;
 mod slot_order;
+mod split_check;
 mod switch_master;
 pub mod thread;
 mod uplink;

@@ -138,16 +138,20 @@ pub fn memory_usage<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<
     }
     let key_len = request.arg(2).len();
     Work::inspect(request.arg(2), move |found, reply| {
-        let bytes = match (found.value, found.collection_type()) {
-            (None, _) => {
-                reply.null();
-                return Ok(());
-            }
-            (Some(_), Some(value_type)) => found
-                .with_collection(value_type, |collection| collection::estimate_size(value_type, collection, samples))?,
-            (Some(_), None) => found.string()?.len() as u64,
-        };
-        reply.integer((key_len as u64 + bytes) as i64 + ENTRY_OVERHEAD);
+        match found.value {
+            None => reply.null(),
+            Some(_) => reply.integer((key_len as u64 + value_bytes(found, samples)?) as i64 + ENTRY_OVERHEAD),
+        }
         Ok(())
     })
+}
+
+/// The size of a key's value. That of a collection is estimated from so many of its elements.
+pub fn value_bytes(found: &KeyView<'_>, samples: u64) -> Result<u64, CommandError> {
+    match found.collection_type() {
+        Some(value_type) => {
+            found.with_collection(value_type, |collection| collection::estimate_size(value_type, collection, samples))
+        }
+        None => Ok(found.string()?.len() as u64),
+    }
 }
