@@ -11,7 +11,7 @@ use corering_engine::slots::{SLOTS, SlotRange};
 
 use crate::load::LoadMeter;
 use crate::placement::{Group, Layout, Move, Node, NodeState, groups_wanted};
-use crate::report::{Order, Policy};
+use crate::report::{Membership, Order, Policy};
 use crate::{GroupId, GroupView, Groups, View};
 
 /// No group splits while one of its nodes has this many replicas.
@@ -24,6 +24,8 @@ const SLOT_BYTES_MIN: f64 = 65_536.0;
 const ORDER_TIMEOUT: u64 = 20;
 /// In failover timeouts: the period over which the load is measured.
 const LOAD_PERIOD: u64 = 30;
+/// In failover timeouts: nodes notice a death or a return at different times, which is no broken link.
+const BROKEN_LINK_AFTER: u64 = 4;
 
 #[derive(Default)]
 pub(crate) struct Balancer {
@@ -34,6 +36,8 @@ pub(crate) struct Balancer {
     requested: Vec<SlotRange>,
     /// When a member of the root group was first seen.
     first_seen_ns: BTreeMap<NodeId, u64>,
+    /// Since when the first node has not heard the second, although this node hears both.
+    unheard_since_ns: BTreeMap<(NodeId, NodeId), u64>,
     load: LoadMeter,
 }
 
@@ -128,6 +132,20 @@ impl Groups {
         Ok(())
     }
 
+    /// At the root group's leader: the pairs of running nodes of which the first does not hear the second.
+    pub fn broken_links(&self) -> Vec<(NodeId, NodeId)> {
+        let is_lasting = |since_ns: u64| self.now_ns() >= since_ns + BROKEN_LINK_AFTER * self.failover_ns();
+        let balancer = self.balancer.lock();
+        balancer.unheard_since_ns.iter().filter(|(_, since_ns)| is_lasting(**since_ns)).map(|(link, _)| *link).collect()
+    }
+
+    fn note_unheard_nodes(&self, view: &View) {
+        let links = view.obstacles.iter().flat_map(|(node, (it, _))| it.unheard.iter().map(|other| (*node, *other)));
+        let links = links.filter(|(node, other)| self.is_reporting(view, *node) && self.is_reporting(view, *other));
+        let since_ns = &mut self.balancer.lock().unheard_since_ns;
+        *since_ns = links.map(|link| (link, since_ns.get(&link).copied().unwrap_or(self.now_ns()))).collect();
+    }
+
     /// The next steps, after the orders in force. Repairs come first, then splits, moves and leaders.
     pub fn plan(&self, view: &View, in_force: &[Order]) -> Vec<Order> {
         self.plan_for(view, self.layout(view), in_force)
@@ -161,6 +179,10 @@ impl Groups {
         let leader = layout.next_leader().filter(|(group, to)| view.groups[group].members.voters.contains(to));
         let is_urgent =
             leader.is_some_and(|(group, _)| layout.state(layout.groups[&group].leader) == NodeState::Leaving);
+        // Every node must reach every leader, which matters more than their even distribution.
+        let broken = self.broken_links();
+        let leader = if is_urgent || broken.is_empty() { leader } else { reachable_leader(view, &layout, &broken) };
+        let is_urgent = is_urgent || !broken.is_empty();
         let leader = leader.map(|(group, to)| Order::Lead { group, to });
         for order in in_force {
             if let Order::Move(step) = order {
@@ -208,6 +230,7 @@ impl Groups {
     /// Drops the orders that are done or hopeless, and issues those that can start.
     pub(crate) fn balance(&self) {
         let (view, now_ns) = (self.view(), self.now_ns());
+        self.note_unheard_nodes(&view);
         let layout = self.layout(&view);
         let is_recent = |at_ns: u64| now_ns - at_ns < ORDER_TIMEOUT * self.failover_ns();
         let in_force = {
@@ -218,14 +241,14 @@ impl Groups {
             balancer.orders.retain(|(order, at_ns)| stays_in_force(&view, &layout, *order, is_recent(*at_ns), is_up));
             balancer.orders()
         };
-        let plan = self.plan(&view, &in_force);
+        let (plan, are_links_whole) = (self.plan(&view, &in_force), self.broken_links().is_empty());
         let Balancer { orders, recent, load, .. } = &mut *self.balancer.lock();
         let transfers = load.sample(&view, &layout, now_ns, LOAD_PERIOD * self.failover_ns());
         let may_lead = |(group, to): &(GroupId, NodeId)| {
             view.groups[group].members.voters.contains(to) && !view.has_unready_voter(*to)
         };
-        let are_voters = transfers.iter().all(may_lead);
-        for (group, to) in transfers.into_iter().filter(|_| are_voters && plan.is_empty() && in_force.is_empty()) {
+        let is_due = are_links_whole && plan.is_empty() && in_force.is_empty() && transfers.iter().all(may_lead);
+        for (group, to) in transfers.into_iter().filter(|_| is_due) {
             tracing::info!("balancing the load: {}", Order::Lead { group, to });
             orders.push((Order::Lead { group, to }, now_ns));
         }
@@ -240,6 +263,19 @@ impl Groups {
             }
         }
     }
+}
+
+/// A group whose leader is at a broken link, and a voter that is at none.
+fn reachable_leader(view: &View, layout: &Layout, broken: &[(NodeId, NodeId)]) -> Option<(GroupId, NodeId)> {
+    let is_affected = |node: NodeId| broken.iter().any(|(one, other)| node == *one || node == *other);
+    view.groups.iter().filter(|(_, group)| group.leader.is_some_and(is_affected)).find_map(|(id, group)| {
+        let Membership { voters, unready, .. } = &group.members;
+        let may_lead = |node: &&NodeId| {
+            !is_affected(**node) && !unready.contains(node) && layout.state(**node) == NodeState::Active
+        };
+        let led = |node: &&NodeId| view.groups.values().filter(|group| group.leader == Some(**node)).count();
+        Some((*id, *voters.iter().filter(may_lead).min_by_key(led)?))
+    })
 }
 
 /// A group has one order at a time, so one that waits for a lost node would delay its repair.
@@ -311,7 +347,6 @@ mod tests {
 
     use super::*;
     use crate::placement::tests::three_nodes;
-    use crate::report::Membership;
 
     #[test]
     fn an_order_that_waits_for_a_lost_node_gives_way_to_the_repair() {

@@ -19,7 +19,7 @@ use corering_engine::wire::Wire;
 use corering_engine::{SessionId, SessionKey, wire_enums};
 
 use crate::maintenance::Task;
-use crate::report::NodeReport;
+use crate::report::{NodeReport, Obstacles};
 use crate::{CallError, GroupId, TxnId};
 
 const OF_GROUP: u8 = 0x90;
@@ -35,8 +35,8 @@ pub enum Frame<'a> {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Message {
     Report(NodeReport),
-    /// Accompanies the reports of a node whose groups refuse to split, with the reasons.
-    SplitRefusals(Vec<(corering_engine::slots::SlotRange, String)>),
+    /// Accompanies the reports of a node while it has any. Older releases ignore it.
+    Obstacles(Obstacles),
     Call {
         id: u64,
         group: GroupId,
@@ -142,7 +142,7 @@ pub enum StreamEvent {
 }
 
 wire_enums! {
-    Message { 0 => Report(report), 1 => Call { id, group, call }, 2 => Reply { id, result }, 3 => Stream { id, event }, 4 => Notice(bytes), 5 => SplitRefusals(refusals) }
+    Message { 0 => Report(report), 1 => Call { id, group, call }, 2 => Reply { id, result }, 3 => Stream { id, event }, 4 => Notice(bytes), 5 => Obstacles(obstacles) }
     Call {
         0 => IsRemoved(replica), 1 => Snapshot, 2 => Sessions { wanted, guests },
         40 => Deadlock(call), 41 => AwaitKeys(poll),

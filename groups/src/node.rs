@@ -16,7 +16,6 @@ use corering_engine::replication::format::health::HealthReport;
 use corering_engine::replication::until_next_period;
 use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_engine::runtime::{Clock, Executor, Host, LocalFuture, ShardMain};
-use corering_engine::slots::SlotRange;
 use corering_engine::{Error, Options, Pending, Result};
 use futures_lite::future::or;
 use parking_lot::Mutex;
@@ -25,7 +24,7 @@ use crate::balancer::Balancer;
 use crate::calls::PendingCalls;
 use crate::frames::{Frame, Message};
 use crate::hosting::{self, Hosted};
-use crate::report::{NodeReport, Order};
+use crate::report::{NodeReport, Obstacles, Order};
 use crate::stream::Streams;
 use crate::{GroupId, Leader, LocalReplica, SlotMap, View};
 
@@ -252,7 +251,7 @@ impl Groups {
     fn on_message(&self, from: NodeId, message: Message) {
         match message {
             Message::Report(report) => self.on_report(from, report),
-            Message::SplitRefusals(all) => drop(self.view.lock().split_refusals.insert(from, (all, self.now_ns()))),
+            Message::Obstacles(all) => drop(self.view.lock().obstacles.insert(from, (all, self.now_ns()))),
             Message::Call { id, group, call } => self.on_call(from, id, group, call),
             Message::Reply { id, result } => self.calls.complete(id, result),
             Message::Stream { id, event } => self.on_stream_event(from, id, event),
@@ -300,7 +299,7 @@ impl Groups {
         }
         let mut sent =
             NodeReport { run: self.root.host.random_u64(), zone: self.config.zone.clone(), ..NodeReport::default() };
-        let (mut due_ns, mut sent_refusals) = (0, Vec::new());
+        let (mut due_ns, mut sent_obstacles) = (0, Obstacles::default());
         loop {
             self.start_replicas();
             let members = self.root.raft.status().members;
@@ -322,10 +321,10 @@ impl Groups {
                 policy: self.own_policy(),
                 ..sent
             };
-            let refusals = self.own_split_refusals();
-            if refusals != sent_refusals || !refusals.is_empty() && self.now_ns() >= due_ns {
-                members.iter().for_each(|member| self.send(member.node, Message::SplitRefusals(refusals.clone())));
-                sent_refusals = refusals;
+            let obstacles = self.own_obstacles(&members);
+            if obstacles != sent_obstacles || obstacles != Obstacles::default() && self.now_ns() >= due_ns {
+                members.iter().for_each(|member| self.send(member.node, Message::Obstacles(obstacles.clone())));
+                sent_obstacles = obstacles;
             }
             if self.owes_report.swap(false, Ordering::Relaxed) || report.is_news(&sent) || self.now_ns() >= due_ns {
                 members.iter().for_each(|member| self.send(member.node, Message::Report(report.clone())));
@@ -335,14 +334,18 @@ impl Groups {
         }
     }
 
-    fn own_split_refusals(&self) -> Vec<(SlotRange, String)> {
+    fn own_obstacles(&self, members: &[Member]) -> Obstacles {
         let leaders = self.replicas().into_iter().filter_map(|replica| replica.leader());
-        leaders.filter_map(|leader| leader.client.slots().zip(leader.split_refusal.lock().clone())).collect()
+        let refusals = leaders.filter_map(|leader| leader.client.slots().zip(leader.split_refusal.lock().clone()));
+        let split_refusals = refusals.collect();
+        let view = self.view.lock();
+        let unheard = members.iter().map(|member| member.node).filter(|node| !self.is_reporting(&view, *node));
+        Obstacles { split_refusals, unheard: unheard.collect() }
     }
 
     fn forget_absent_nodes(&self, members: &[Member]) {
         let mut view = self.view.lock();
-        view.split_refusals.retain(|_, (_, at_ns)| self.now_ns() < *at_ns + SILENT_AFTER * self.failover_ns());
+        view.obstacles.retain(|_, (_, at_ns)| self.now_ns() < *at_ns + SILENT_AFTER * self.failover_ns());
         for node in Vec::from_iter(view.nodes.keys().copied().filter(|node| !self.is_reporting(&view, *node))) {
             view.forget_leader(node);
             if members.iter().all(|member| member.node != node) {

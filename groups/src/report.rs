@@ -28,6 +28,15 @@ pub struct NodeReport {
     pub policy: Policy,
 }
 
+/// What the balancer must work around.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Obstacles {
+    /// The groups that this node leads and that refuse to split, with the reasons.
+    pub split_refusals: Vec<(SlotRange, String)>,
+    /// The nodes whose reports do not arrive.
+    pub unheard: Vec<NodeId>,
+}
+
 /// The settings that should be equal on all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Policy {
@@ -129,6 +138,7 @@ wire_structs! {
     GroupId { 0 }
     Move { group, from, to }
     NodeReport { run, sequence, zone, replicas, transfers, orders, spare_bytes, policy }
+    Obstacles { split_refusals, unheard }
     Policy { replicas, groups_per_node, rebuild_after }
     ReplicaReport { slots, term, is_established, is_pure, is_split_blocked, table_bytes, commands, leads }
     Membership { voters, learners, unready }

@@ -8,7 +8,7 @@ use corering_engine::raft::Term;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
 
-use crate::report::{Membership, NodeReport, ReplicaReport};
+use crate::report::{Membership, NodeReport, Obstacles, ReplicaReport};
 use crate::{GroupId, SlotMap};
 
 #[derive(Clone, Debug, Default)]
@@ -16,8 +16,8 @@ pub struct View {
     /// The last report of each node, and its arrival by the monotonic clock, in nanoseconds.
     pub nodes: BTreeMap<NodeId, (NodeReport, u64)>,
     pub groups: BTreeMap<GroupId, GroupView>,
-    /// The last refusals that each node has sent, and their arrival.
-    pub(crate) split_refusals: BTreeMap<NodeId, (Vec<(SlotRange, String)>, u64)>,
+    /// Those that each node has sent recently, and their arrival.
+    pub(crate) obstacles: BTreeMap<NodeId, (Obstacles, u64)>,
 }
 
 #[derive(Clone, Debug)]
@@ -70,8 +70,8 @@ impl View {
 
     /// Why the leader of these slots does not halve them.
     pub fn split_refusal(&self, slots: SlotRange) -> Option<&str> {
-        let (refusals, _) = self.split_refusals.get(&self.groups.get(&GroupId::of(slots))?.leader?)?;
-        refusals.iter().find(|(of, _)| *of == slots).map(|(_, reason)| reason.as_str())
+        let (obstacles, _) = self.obstacles.get(&self.groups.get(&GroupId::of(slots))?.leader?)?;
+        obstacles.split_refusals.iter().find(|(of, _)| *of == slots).map(|(_, reason)| reason.as_str())
     }
 
     /// What a node last reported about its replica of a group.

@@ -64,6 +64,8 @@ pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups) {
             .map(|node| format!("the disk of node {node} is full or nearly so, which stops the writes of its groups")),
     );
     report.warnings.extend(groups.refused_splits(&view).into_iter().map(str::to_owned));
+    let describe_link = |(node, other)| format!("node {node} does not hear node {other}, although both are running");
+    report.warnings.extend(groups.broken_links().into_iter().map(describe_link));
     report.warnings.extend(zone_warning(&groups.layout(&view)));
     report.unready.extend(view.nodes.keys().filter(|node| view.has_unready_voter(**node)).map(|node| node.0));
     report.unready.sort_unstable();
