@@ -7,6 +7,7 @@
 
 #![deny(unsafe_code)]
 
+mod acknowledgements;
 mod backup;
 mod balancer;
 mod calls;
@@ -39,6 +40,7 @@ mod stream;
 mod tasks;
 mod view;
 
+pub use acknowledgements::{UNRESPONSIVE_AFTER, Unready};
 pub use calls::{CallError, CallResult};
 pub use coordinator::interactive::OutsideDecision;
 pub use coordinator::{DecisionRecord, Transaction, TxnId};
@@ -47,7 +49,7 @@ pub use key_claims::{Claim, Footprint};
 pub use key_waits::KeyWaits;
 pub use leader::Leader;
 pub use maintenance::Task;
-pub use node::{Config, Environment, Groups};
+pub use node::{Config, Environment, Groups, SplitCheck};
 pub use participant::{Draft, Participant};
 pub use pause::{RunningCommit, UNIDENTIFIED};
 pub use replica::{Ended, LocalReplica};

@@ -12,6 +12,7 @@ use arc_swap::{ArcSwap, Guard};
 use corering_engine::backup::BackupStats;
 use corering_engine::event::Event;
 use corering_engine::raft::{Member, RaftGroup as _, RaftOptions, ReplicaId, Term};
+use corering_engine::replication::format::health::HealthReport;
 use corering_engine::replication::until_next_period;
 use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_engine::runtime::{Clock, Executor, Host, LocalFuture, ShardMain};
@@ -23,7 +24,7 @@ use crate::balancer::Balancer;
 use crate::calls::PendingCalls;
 use crate::frames::{Frame, Message};
 use crate::hosting::{self, Hosted};
-use crate::report::{NodeReport, Order};
+use crate::report::{NodeReport, Obstacles, Order};
 use crate::stream::Streams;
 use crate::{GroupId, Leader, LocalReplica, SlotMap, View};
 
@@ -45,6 +46,14 @@ pub struct Config {
     pub rebuild_after: Duration,
     /// The limit for one snapshot transfer, in bytes per second.
     pub move_rate: u64,
+}
+
+/// Whether a group may be halved.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum SplitCheck {
+    Allowed,
+    Undecided,
+    Refused(String),
 }
 
 /// What the daemon, or the simulation, does for the groups. Futures run on the replica's thread,
@@ -70,6 +79,10 @@ pub trait Environment: Send + Sync {
     /// Answers a request of [`Groups::describe_all`] for one data group. Must not block.
     fn describe(&self, _leader: &Leader, _request: String) -> Pending<String> {
         Pending::ready(Ok(String::new()))
+    }
+    /// Called at each tick while a split is ordered or refused. Must not take long.
+    fn check_split(&self, _leader: &Leader) -> SplitCheck {
+        SplitCheck::Allowed
     }
     /// A replica of a data group cannot continue, for example because its disk has failed.
     fn on_failure(&self, group: GroupId, error: Error);
@@ -168,6 +181,11 @@ impl Groups {
         if group.is_root() { Some(Arc::clone(&self.root)) } else { self.hosted.lock().get(&group)?.replica.clone() }
     }
 
+    /// The running replicas on this node, including the root group's.
+    pub fn replicas(&self) -> Vec<Arc<LocalReplica>> {
+        self.hosted.lock().values().flat_map(|hosted| &hosted.replica).chain([&self.root]).cloned().collect()
+    }
+
     pub fn local_leader(&self, group: GroupId) -> Option<Arc<Leader>> {
         self.replica(group)?.leader()
     }
@@ -213,7 +231,7 @@ impl Groups {
     pub fn on_frame(&self, received: &ReceivedFrame) {
         let from = received.from;
         match Frame::decode(&received.frame) {
-            None => self.root.on_frame(received),
+            None => self.root.on_frame(self.without_space_limit(received).as_ref().unwrap_or(received)),
             Some(Frame::Message(message)) => self.on_message(from, message),
             Some(Frame::OfGroup(group, frame)) => {
                 self.replica(group).inspect(|replica| replica.on_frame(&ReceivedFrame { from, frame: frame.into() }));
@@ -221,9 +239,19 @@ impl Groups {
         }
     }
 
+    /// Every node is a member of the root group, whose writes stop at the fullest member's disk. Once
+    /// the cluster has grown, that applies only to voters: returns a learner's report without its limit.
+    fn without_space_limit(&self, received: &ReceivedFrame) -> Option<ReceivedFrame> {
+        let report = HealthReport::decode(&received.frame).filter(|_| self.is_grown())?;
+        let is_voter = self.root.raft.status().members.iter().any(|it| it.id == report.from && it.is_voter);
+        let frame = (!is_voter).then(|| HealthReport { headroom: u64::MAX, ..report }.encode())?;
+        Some(ReceivedFrame { from: received.from, frame: frame[..].into() })
+    }
+
     fn on_message(&self, from: NodeId, message: Message) {
         match message {
             Message::Report(report) => self.on_report(from, report),
+            Message::Obstacles(all) => drop(self.view.lock().obstacles.insert(from, (all, self.now_ns()))),
             Message::Call { id, group, call } => self.on_call(from, id, group, call),
             Message::Reply { id, result } => self.calls.complete(id, result),
             Message::Stream { id, event } => self.on_stream_event(from, id, event),
@@ -248,14 +276,17 @@ impl Groups {
 
     fn on_report(&self, from: NodeId, report: NodeReport) {
         let mut view = self.view.lock();
-        let has_started = view.nodes.get(&from).is_none_or(|(last, _)| last.run != report.run);
+        let has_new_run = view.nodes.get(&from).map(|(last, _)| last.run != report.run);
         view.record(from, report, self.now_ns());
         let slot_map = view.slot_map();
         if slot_map != **self.slot_map.load() {
             self.slot_map.store(Arc::new(slot_map));
         }
         drop(view);
-        if has_started {
+        if has_new_run == Some(true) {
+            self.note_restart(from);
+        }
+        if has_new_run != Some(false) {
             self.owes_report.store(true, Ordering::Relaxed);
             self.mark_grown();
         }
@@ -268,7 +299,7 @@ impl Groups {
         }
         let mut sent =
             NodeReport { run: self.root.host.random_u64(), zone: self.config.zone.clone(), ..NodeReport::default() };
-        let mut due_ns = 0;
+        let (mut due_ns, mut sent_obstacles) = (0, Obstacles::default());
         loop {
             self.start_replicas();
             let members = self.root.raft.status().members;
@@ -290,6 +321,11 @@ impl Groups {
                 policy: self.own_policy(),
                 ..sent
             };
+            let obstacles = self.own_obstacles(&members);
+            if obstacles != sent_obstacles || obstacles != Obstacles::default() && self.now_ns() >= due_ns {
+                members.iter().for_each(|member| self.send(member.node, Message::Obstacles(obstacles.clone())));
+                sent_obstacles = obstacles;
+            }
             if self.owes_report.swap(false, Ordering::Relaxed) || report.is_news(&sent) || self.now_ns() >= due_ns {
                 members.iter().for_each(|member| self.send(member.node, Message::Report(report.clone())));
                 (sent, due_ns) = (report, self.now_ns() + self.failover_ns() / 2);
@@ -298,8 +334,18 @@ impl Groups {
         }
     }
 
+    fn own_obstacles(&self, members: &[Member]) -> Obstacles {
+        let leaders = self.replicas().into_iter().filter_map(|replica| replica.leader());
+        let refusals = leaders.filter_map(|leader| leader.client.slots().zip(leader.split_refusal.lock().clone()));
+        let split_refusals = refusals.collect();
+        let view = self.view.lock();
+        let unheard = members.iter().map(|member| member.node).filter(|node| !self.is_reporting(&view, *node));
+        Obstacles { split_refusals, unheard: unheard.collect() }
+    }
+
     fn forget_absent_nodes(&self, members: &[Member]) {
         let mut view = self.view.lock();
+        view.obstacles.retain(|_, (_, at_ns)| self.now_ns() < *at_ns + SILENT_AFTER * self.failover_ns());
         for node in Vec::from_iter(view.nodes.keys().copied().filter(|node| !self.is_reporting(&view, *node))) {
             view.forget_leader(node);
             if members.iter().all(|member| member.node != node) {

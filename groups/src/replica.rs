@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use corering_engine::event::Event;
+use corering_engine::raft::format::peer::Frame as RaftFrame;
+use corering_engine::raft::protocol::Message;
 use corering_engine::raft::{LogId, LogIndex, RaftError, RaftGroup as _, RaftNode, RaftOptions, RaftTasks, Term};
 use corering_engine::replication::format::split::{ChildVoter, Split, SplitEntry};
 use corering_engine::replication::{
-    Followed, HealthMonitor, Leadership, Promotion, Replica, ReplicaReads, stored_slots,
+    Followed, HealthMonitor, Leadership, Promotion, Replica, ReplicaReads, last_entry, stored_slots,
 };
 use corering_engine::runtime::peers::{PeerTransport, ReceivedFrame};
 use corering_engine::runtime::{Executor, Host, LocalFuture};
@@ -19,6 +21,7 @@ use corering_engine::{Client, Result};
 use futures_lite::future::or;
 use parking_lot::Mutex;
 
+use crate::acknowledgements::Acknowledgements;
 use crate::canary::{Canary, planted};
 use crate::leader::Resignation;
 use crate::report::{Membership, ReplicaReport};
@@ -31,7 +34,10 @@ pub struct LocalReplica {
     pub monitor: Arc<HealthMonitor>,
     /// Ends [`Groups::follow_and_lead`], once the replica follows. The root group's leader resigns for that.
     pub stop: Event,
+    /// A quarantined replica has heard from a leader that knows this node under another replica id.
+    is_superseded: Event,
     pub(crate) host: Arc<dyn Host>,
+    pub(crate) acknowledgements: Mutex<Acknowledgements>,
     state: Mutex<ReplicaState>,
 }
 
@@ -81,7 +87,11 @@ impl LocalReplica {
         let reads = ReplicaReads::new(&host, Arc::clone(&raft) as _, Arc::clone(&peers));
         let monitor = HealthMonitor::new(&host, Arc::clone(&raft) as _, peers, options);
         let state = Mutex::new(ReplicaState { slots, client: None, leader: None });
-        Ok((Arc::new(LocalReplica { group, raft, reads, monitor, stop: Event::default(), host, state }), tasks))
+        let (stop, is_superseded, acknowledgements) = Default::default();
+        Ok((
+            Arc::new(LocalReplica { group, raft, reads, monitor, stop, is_superseded, host, acknowledgements, state }),
+            tasks,
+        ))
     }
 
     pub fn on_frame(&self, frame: &ReceivedFrame) {
@@ -90,11 +100,20 @@ impl LocalReplica {
             && let Err(reason) = self.raft.on_frame(frame)
         {
             tracing::debug!("ignored a frame that is not for this node: {reason}");
+            let is_from_leader = |frame: RaftFrame| matches!(frame.message, Message::Heartbeat { term, .. } if term >= self.raft.status().term);
+            if self.raft.quarantine_cause().is_some() && RaftFrame::decode(&frame.frame).is_ok_and(is_from_leader) {
+                self.is_superseded.set();
+            }
         }
     }
 
     pub fn slots(&self) -> Option<SlotRange> {
         self.state.lock().slots
+    }
+
+    /// The last entry in the files of the log. Blocks.
+    pub fn last_logged(&self) -> Result<Option<LogId>> {
+        Ok(last_entry(&self.host.fs())?.map(|last| last.log_id))
     }
 
     pub fn leader(&self) -> Option<Arc<Leader>> {
@@ -105,7 +124,7 @@ impl LocalReplica {
     /// replaced by a snapshot.
     pub async fn await_rebuild(&self, executor: &dyn Executor) -> Ended {
         let allowed = async {
-            self.raft.await_needs_snapshot().await;
+            or(self.raft.await_needs_snapshot(), self.is_superseded.wait()).await;
             // These tables may be the last intact ones. Every replica reports within a second.
             let reports = || executor.sleep(std::time::Duration::from_millis(1200));
             reports().await;

@@ -8,7 +8,7 @@ use corering_engine::raft::Term;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
 
-use crate::report::{Membership, NodeReport, ReplicaReport};
+use crate::report::{Membership, NodeReport, Obstacles, ReplicaReport};
 use crate::{GroupId, SlotMap};
 
 #[derive(Clone, Debug, Default)]
@@ -16,6 +16,8 @@ pub struct View {
     /// The last report of each node, and its arrival by the monotonic clock, in nanoseconds.
     pub nodes: BTreeMap<NodeId, (NodeReport, u64)>,
     pub groups: BTreeMap<GroupId, GroupView>,
+    /// Those that each node has sent recently, and their arrival.
+    pub(crate) obstacles: BTreeMap<NodeId, (Obstacles, u64)>,
 }
 
 #[derive(Clone, Debug)]
@@ -66,9 +68,20 @@ impl View {
         self.replica(node, GroupId::of(slots)).is_some_and(|replica| replica.slots == slots && replica.is_pure)
     }
 
+    /// Why the leader of these slots does not halve them.
+    pub fn split_refusal(&self, slots: SlotRange) -> Option<&str> {
+        let (obstacles, _) = self.obstacles.get(&self.groups.get(&GroupId::of(slots))?.leader?)?;
+        obstacles.split_refusals.iter().find(|(of, _)| *of == slots).map(|(_, reason)| reason.as_str())
+    }
+
     /// What a node last reported about its replica of a group.
     pub fn replica(&self, node: NodeId, group: GroupId) -> Option<&ReplicaReport> {
         self.nodes.get(&node)?.0.replicas.iter().find(|replica| GroupId::of(replica.slots) == group)
+    }
+
+    /// A hung disk shows only in the groups that are written to, but affects all on its node.
+    pub fn has_unready_voter(&self, node: NodeId) -> bool {
+        self.groups.values().any(|group| group.leader.is_some() && group.members.unready.contains(&node))
     }
 
     pub fn replica_count(&self, node: NodeId) -> usize {

@@ -25,12 +25,20 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["removals"] = node.peers.removals().to_json();
     message["others"] = node.peers.others().iter().map(|(_, info)| info.to_json()).collect();
     message["refuses_writes"] = node.peers.access.service().is_some_and(|service| service.refuses_writes()).into();
+    message["run"] = node.run.into();
     message["makes_backups"] = node.makes_backups().into();
     message
 }
 
 fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     let peers = &node.peers;
+    let (before, run) = (peers.peer(from), message["run"].as_u64());
+    if (before.unreachable.is_some() || before.run.is_some_and(|before| Some(before) != run))
+        && let Some(number) = peers.node_id_by_key(from)
+    {
+        node.groups.note_restart(number);
+    }
+    peers.update_peer(from, |peer| peer.run = run);
     peers.record_greeting(from, message);
     peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
     peers.update_peer(from, |peer| peer.makes_backups = message["makes_backups"] == true);
@@ -67,20 +75,19 @@ fn was_removed(node: &Node, key: &Fingerprint, request: &Value) -> bool {
     peers.removals().contains(key)
         || peers.node_id_by_key(key).is_none()
             && has_valid_proof(&request["proofs"], &peers.first_secret, [key, &peers.tls.fingerprint])
-            && members::await_committed(&node.group).is_ok_and(|status| !members::has_key(&status, key))
+            && members::await_committed(&node.root_group).is_ok_and(|status| !members::has_key(&status, key))
 }
 
 /// Checks one node and records the result.
 pub(super) fn check(node: &Node, other: &NodeInfo) {
-    let mut result = exchange(node, &other.cluster_address, &other.key);
-    if result.is_err()
-        && let Some(hint) = node.peers.peer(&other.key).address_hint.filter(|hint| *hint != other.cluster_address)
-    {
-        result = exchange(node, &hint, &other.key).or(result);
+    let result = exchange(node, other);
+    if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::InvalidData) {
+        // The nodes may have swapped their addresses.
+        check_seed(node, &other.cluster_address);
     }
     node.peers.update_peer(&other.key, |peer| peer.unreachable = result.err().map(|error| describe_failure(&error)));
     if needs_probe(node, &other.key) {
-        let term = node.group.status().term;
+        let term = node.root_group.status().term;
         if let Some(protection) = probe_client_port(&other.client_address) {
             node.peers
                 .update_peer(&other.key, |peer| (peer.protection, peer.probed_term) = (Some(protection), Some(term)));
@@ -98,8 +105,8 @@ pub(super) fn check_all(node: &Node) {
     });
 }
 
-fn exchange(node: &Node, address: &str, key: &Fingerprint) -> io::Result<()> {
-    let mut stream = node.peers.connect(address, key, CONNECT_TIMEOUT)?;
+fn exchange(node: &Node, other: &NodeInfo) -> io::Result<()> {
+    let (mut stream, key) = (node.peers.reach(other)?, &other.key);
     let request = health_message(node, key);
     // The node may have been removed during the handshake, and must not get the new secret.
     if node.peers.removals().contains(key) {
@@ -110,7 +117,7 @@ fn exchange(node: &Node, address: &str, key: &Fingerprint) -> io::Result<()> {
         Ok(reply) => record_message(node, key, &reply),
         Err(error) if is_unknown_request(&error) => {
             node.peers.update_peer(key, |peer| peer.is_legacy = true);
-            if node.group.feature_level() > FeatureLevel::RELEASE_0_1 {
+            if node.root_group.feature_level() > FeatureLevel::RELEASE_0_1 {
                 return Err(io::Error::other("it runs release 0.1.0, which the cluster no longer accepts; upgrade it"));
             }
         }
@@ -149,7 +156,7 @@ pub(super) fn check_seed(node: &Node, address: &str) {
 /// Whether this key belongs to a legacy leader whose protection matters here and is unknown for
 /// this term.
 pub(super) fn needs_probe(node: &Node, key: &Fingerprint) -> bool {
-    let (peer, status) = (node.peers.peer(key), node.group.status());
+    let (peer, status) = (node.peers.peer(key), node.root_group.status());
     peer.is_legacy
         && peer.probed_term != Some(status.term)
         && members::leader(&status).and_then(NodeInfo::from_member).is_some_and(|leader| leader.key == *key)

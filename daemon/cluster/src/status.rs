@@ -6,7 +6,7 @@ use std::sync::Arc;
 use corering_engine::backup::{BackupReport, ClusterBackupOptions};
 use corering_engine::raft::{Algorithm, RaftStatus};
 use corering_engine::replication::ReplicaReads;
-use corering_groups::{Groups, Task};
+use corering_groups::{GroupId, Groups, Task};
 
 use crate::catalog::Catalog;
 use crate::groups::status::{GroupReport, GroupTotals};
@@ -83,6 +83,10 @@ pub struct ClusterReport {
     pub nodes: Vec<NodeReport>,
     /// A sentence on how many node failures the cluster tolerates now.
     pub advice: String,
+    /// At the leader: how many further voters can fail, in the weakest group.
+    pub spare_voters: usize,
+    /// The numbers of the nodes with a voter on which its group cannot rely.
+    pub unready: Vec<u16>,
     pub transfers: Vec<TransferReport>,
     /// The numbers of the nodes that this one cannot reach.
     pub unreachable: Vec<u16>,
@@ -106,11 +110,6 @@ impl ClusterReport {
         self.voters().count() / 2 + 1
     }
 
-    /// At the leader: how many further voters of the root group can fail.
-    pub fn spare_voters(&self) -> usize {
-        self.voters().filter(|node| node.lag_entries.is_some()).count().saturating_sub(self.quorum())
-    }
-
     /// Whether clients should be sent to this node.
     pub fn is_up(&self, node: &NodeReport) -> bool {
         let knows_lag = self.leader().is_some_and(|leader| leader.id == self.own_id);
@@ -130,10 +129,10 @@ pub trait Cluster: Send + Sync {
     fn note_backup(&self);
     /// Creates an invitation for `--join`.
     fn invite(&self) -> String;
-    /// The part of the report that is cheap to get.
-    fn raft_status(&self) -> RaftStatus;
-    /// Reads from this node's replica while it follows.
-    fn reads(&self) -> &ReplicaReads;
+    /// The state of this node's replica of a group, if it runs one.
+    fn raft_status(&self, group: GroupId) -> Option<RaftStatus>;
+    /// Reads from this node's replica of the root group while it follows.
+    fn root_reads(&self) -> &ReplicaReads;
     /// Transfers leadership to the named node.
     fn transfer_leadership(&self, node: &str) -> Result<(), String>;
     /// Removes the named node from the cluster.

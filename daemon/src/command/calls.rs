@@ -66,7 +66,7 @@ fn calls<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
             user: Arc::clone(session.login().user()),
             login: RefCell::new(session.login().clone()),
             is_revoked: Cell::new(false),
-            opened_ns: session.cluster().map_or(0, |cluster| cluster.reads().now_ns()),
+            opened_ns: session.cluster().map_or(0, |cluster| cluster.root_reads().now_ns()),
             shared: Arc::clone(&shared),
             group,
             leading,
@@ -113,7 +113,10 @@ fn greeting(session: &Session, group: GroupId, needs_leader: bool) -> Result<(St
             let leader = groups
                 .leader_of(group)
                 .and_then(|(leader, _)| report.nodes.iter().find(|node| node.number == leader.0));
-            let leader = leader.filter(|leader| leader.id != report.own_id).ok_or(NO_LEADER)?;
+            let leader = leader.filter(|leader| leader.id != report.own_id).ok_or_else(|| match groups.is_grown() {
+                true => CommandError::text(format!("CLUSTERDOWN group {group} has no leader that this node can reach")),
+                false => NO_LEADER,
+            })?;
             return Err(CommandError::text(format!("REDIRECT {}", leader.address)));
         }
     };

@@ -162,6 +162,9 @@ fn render(sources: &MetricSources) -> Option<String> {
         write_process(&shared.services.settings().dir, &mut text);
         write_refusal(shared.stats.refuses_writes() || shared.replica.stop_cause().is_some(), &mut text);
         write_engine(&shared.engine, &mut text);
+        if shared.cluster.is_none() {
+            backups::write(&shared.engine.stats().backups, &mut text);
+        }
         prepared::write(&shared.engine.client(), &mut text);
         caches::write(&shared.engine.client(), &mut text);
     } else {
@@ -175,9 +178,13 @@ fn render(sources: &MetricSources) -> Option<String> {
         }
         let Some(node) = node else { return Some(text.0) };
         write_cluster(&node.report(), &mut text);
+        backups::write(&node.groups.backup_stats(), &mut text);
+        let damaged = node.groups.replicas().iter().filter(|replica| replica.monitor.is_damaged()).count();
+        let help = "Replicas on this node, in any role, that have a corrupt SSTable and wait for their rebuild.";
+        text.single("corering_cluster_damaged_replicas", GAUGE, help, damaged);
         let ahead =
             "Offset of this machine's clock from the cluster time that is used for key expiry; positive if ahead.";
-        text.single("corering_cluster_clock_ahead_seconds", GAUGE, ahead, node.group.clock_skew_ms() as f64 / 1e3);
+        text.single("corering_cluster_clock_ahead_seconds", GAUGE, ahead, node.root_group.clock_skew_ms() as f64 / 1e3);
         if node.chaos.is_allowed {
             write_chaos(&node.chaos, &mut text);
         }
@@ -215,12 +222,11 @@ fn write_cluster(report: &ClusterReport, text: &mut Exposition) {
     if !is_leader {
         return;
     }
-    let spare = report.spare_voters().min(report.totals.spare_voters.unwrap_or(usize::MAX));
     text.single(
         "corering_cluster_spare_voters",
         GAUGE,
         "Number of further voters that can fail without loss of quorum.",
-        spare,
+        report.spare_voters,
     );
     text.family("corering_cluster_node_heard", GAUGE, "1 if the node is responding to the leader.");
     for node in &report.nodes {
@@ -370,9 +376,6 @@ fn write_engine(engine: &Engine, text: &mut Exposition) {
     ];
     for (name, kind, help, value_of) in rows {
         text.per_shard(shards, name, kind, help, value_of);
-    }
-    if client.slots().is_none() {
-        backups::write(&stats.backups, text);
     }
     let counts = stats.lock_counts();
     // A data group's sessions are guests from the root group.

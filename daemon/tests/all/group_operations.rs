@@ -37,7 +37,7 @@ pub fn tool(status: i32, words: &[&str], paths: &[&Path]) -> String {
 }
 
 /// The sum of a metric's series on all running nodes.
-fn metric(cluster: &Cluster, name: &str) -> f64 {
+pub fn metric(cluster: &Cluster, name: &str) -> f64 {
     let pages = String::from_iter(cluster.nodes.iter().flatten().map(|node| scrape(metrics_port(node))));
     let series = pages.lines().filter_map(|line| line.strip_prefix("corering_")?.strip_prefix(name));
     series
@@ -47,7 +47,7 @@ fn metric(cluster: &Cluster, name: &str) -> f64 {
 }
 
 /// The status table, whatever the exit status.
-fn status(cluster: &Cluster) -> String {
+pub fn status(cluster: &Cluster) -> String {
     String::from_utf8(corering(&["cluster", "--port", &cluster.port(0).to_string()]).stdout).unwrap()
 }
 
@@ -71,7 +71,7 @@ pub fn set_random(client: &mut Client, number: u64) -> Value {
     client.call(&[b"SET".to_vec(), format!("key:{number}").into_bytes(), value])
 }
 
-fn damage_largest_table(dir: &Path) {
+pub fn damage_largest_table(dir: &Path) {
     let tables = dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
     let path = tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
     let mut bytes = std::fs::read(&path).unwrap();
@@ -159,7 +159,7 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     admin(&cluster, &["balance"]);
     expect(&mut client, "MSET a 1 b 1 => OK\nSAVE => OK");
     assert!(!backup.join("tables").exists() && is_protected());
-    assert_eq!([metric(&cluster, "backups_total"), metric(&stranger, "backup_failing")].map(|it| it as u64), [1, 1]);
+    assert_eq!([metric(&cluster, "backups_total"), metric(&stranger, "backup_failing")].map(|it| it as u64), [3, 1]);
     client.ok("MSET a 2 b 2");
     until("a backup is incremental", || {
         let report: serde_json::Value = tool(0, &["backup", "--json"], &[&cluster.dir(0), &backup]).parse().unwrap();
@@ -347,4 +347,24 @@ fn groups_on_a_full_disk_refuse_writes_and_splits_and_then_recover() {
     (0..stored / 4).for_each(|number| until("writes resume", || !set_random(&mut client, number).is_error()));
     until("the alert ends", || !client.cmd("SET a x").is_error() && metric(&cluster, "refuses_writes") < 1.0);
     assert!(admin(&cluster, &["balance"]).contains("with 4 groups"));
+}
+
+#[test]
+fn a_group_does_not_split_while_a_half_would_exceed_its_share_of_a_limit() {
+    let cluster = first_node(&["--groups-per-node", "4"], &[], |_| ());
+    let mut client = Client::connect(cluster.port(0));
+    expect(&mut client, "CACHE.LIMIT 0 800000 allkeys-lru => OK\nCONFIG SET maxmemory 800000 => OK");
+    let element = "x".repeat(10_000);
+    (0..25).for_each(|_| drop(client.cmd(&format!("RPUSH b {element}"))));
+    client.ok("SELECT 1");
+    (0..25).for_each(|number| client.ok(&format!("SET {{a}}{number} {element}")));
+    admin(&cluster, &["grow"]);
+    let said = admin(&cluster, &["balance"]);
+    assert!(said.contains("with 2 groups") && said.contains("of the limit of database 0"), "{said}");
+    await_status(&cluster, "group 8192 does not split, because the slots 12288-16383 hold 0.3 MB");
+    assert!(cluster.run(&["cluster", "split", "8192"]).unwrap_err().contains("0.2 MB of maxmemory"));
+    assert!(text(&client.cmd("CACHE.STATS")).contains("fullest-group 8192 fullest-group-percent 62"));
+    expect(&mut client, "SET a 1 => OK\nSELECT 0 => OK\nLLEN b => 25\nCACHE.LIMIT 0 2mb allkeys-lru => OK");
+    until("the group splits", || admin(&cluster, &["balance"]).contains("with 3 groups"));
+    expect(&mut client, "LLEN b => 25");
 }

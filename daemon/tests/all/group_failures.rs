@@ -1,0 +1,152 @@
+//! What a cluster with several groups says and serves while a part of it has failed.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
+
+use crate::cluster_groups::{admin, expect, text};
+use crate::cluster_membership::{copy_of, restore_from};
+use crate::common::cluster::Cluster;
+use crate::common::{Client, Server, until};
+use crate::group_operations::{await_status, damage_largest_table, first_node, join, metric, set_random, tool};
+
+/// Three nodes with the groups 0 and 8192, which have the keys `b` and `a`.
+fn two_groups(flags: &[&'static str]) -> Cluster {
+    let mut cluster = first_node(&[&["--groups-per-node", "0"], flags].concat(), &[], |_| ());
+    (1..3).for_each(|node| join(&mut cluster, node, &[]));
+    cluster.await_voters(3);
+    for step in [&["grow"][..], &["split", "0"], &["balance"]] {
+        admin(&cluster, step);
+    }
+    await_status(&cluster, "1 of 3 voters can fail");
+    cluster
+}
+
+#[test]
+fn an_outdated_node_cannot_make_itself_the_only_voter_beside_newer_replicas() {
+    let mut cluster = two_groups(&[]);
+    cluster.stop(2);
+    until("a write succeeds", || !Client::connect(cluster.port(0)).cmd("MSET a new b new").is_error());
+    let dir = cluster.dir(2);
+    let alone = |groups| tool(5, &["cluster", "alone", "--group", groups], &[&dir]);
+    for groups in ["8192", "root", "all"] {
+        assert!(alone(groups).contains("refusing to overwrite"));
+    }
+    cluster.stop(1);
+    until("no leader is left", || alone("8192").contains("node 0 has newer entries"));
+    cluster.start(2, &[]);
+    until("the write is there", || !Client::connect(cluster.port(2)).cmd("MGET a b").is_error());
+    expect(&mut Client::connect(cluster.port(2)), "MGET a b => new new");
+}
+
+/// Leaves group 8192 with one replica, on node 0. All nodes run.
+fn lose_the_quorum_of_a(cluster: &mut Cluster) {
+    (1..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    (1..3).for_each(|node| std::fs::remove_dir_all(cluster.dir(node).join("groups/08192")).unwrap());
+    (1..3).for_each(|node| cluster.start(node, &[]));
+    await_status(cluster, "group 8192 has no leader");
+    until("the other group serves", || !Client::connect(cluster.port(0)).cmd("GET b").is_error());
+}
+
+#[test]
+fn wait_and_since_go_by_the_groups_of_the_keys() {
+    let mut cluster = two_groups(&[]);
+    for (node, key) in (0..3).flat_map(|node| [(node, "a"), (node, "b")]) {
+        let lines = format!("SET {key} 1 => OK\nWAIT 2 0 => 2\nWAITAOF 1 2 0 => 1 2");
+        expect(&mut Client::connect(cluster.port(node)), &lines);
+    }
+    let mut client = Client::connect(cluster.port(0));
+    expect(&mut client, "MSET a 2 b 2 => OK");
+    let version = client.integer("READ.VERSION");
+    cluster.nodes[2].take().unwrap().kill();
+    until("the others have the write", || text(&client.cmd("WAIT 2 200")) == "1");
+
+    // A node without a leader cannot know whether it has a version.
+    cluster.nodes[1].take().unwrap().kill();
+    await_status(&cluster, "(2 of 2 groups)");
+    until("the metric shows it", || metric(&cluster, "refuses_writes") > 0.0);
+    until("the replica serves", || text(&client.cmd("READ ANY GET a")) == "2");
+    expect(&mut client, &format!("READ SINCE {version} GET a => CLUSTERDOWN…\nREAD SINCE 1 GET a => CLUSTERDOWN…"));
+}
+
+#[test]
+fn a_group_without_a_leader_is_named_and_keeps_no_other_busy() {
+    let mut cluster = two_groups(&["--busy-reply-threshold", "2000"]);
+    lose_the_quorum_of_a(&mut cluster);
+    let mut balance = Command::new(env!("CARGO_BIN_EXE_corering"));
+    balance.args(["cluster", "balance", "--port", &cluster.port(0).to_string()]).stdout(Stdio::piped());
+    let mut balance = balance.stderr(Stdio::null()).spawn().unwrap();
+    let [mut client, mut other] = [0, 1].map(|node| Client::connect(cluster.port(node)));
+    std::thread::scope(|scope| {
+        let script = scope.spawn(|| {
+            let script = "EVAL return{redis.call('incr','{b}1'),redis.call('incr','a')} 2 {b}1 a";
+            expect(&mut client, &format!("{script} => CLUSTERDOWN group 8192 has no leader…"));
+        });
+        while !script.is_finished() {
+            assert!(!text(&other.cmd("GET b")).starts_with("BUSY"));
+            std::thread::sleep(std::time::Duration::from_millis(20));
+        }
+    });
+    expect(&mut client, "GET a => CLUSTERDOWN group 8192 has no leader…");
+    let mut said = BufReader::new(balance.stdout.take().unwrap()).lines();
+    assert!(said.any(|line| line.unwrap().starts_with("waiting: group 8192 has no leader")));
+    balance.kill().and_then(|()| balance.wait()).unwrap();
+
+    // WAIT needs only the groups that may have the connection's writes.
+    for (write, reply) in
+        [("SET b 1 => OK", "2"), ("EVAL return(redis.call('del','b')) 1 b => 1", "UNKNOWN|CLUSTERDOWN")]
+    {
+        let mut client = Client::connect(cluster.port(0));
+        expect(&mut client, write);
+        let waited = text(&client.cmd("WAIT 2 0"));
+        assert!(reply.split('|').any(|start| waited.starts_with(start)), "{waited}");
+    }
+}
+
+/// A coordinator would turn an error within a group's array into a missing key.
+#[test]
+fn a_damaged_key_fails_the_whole_of_an_mget() {
+    let home = tempfile::tempdir().unwrap();
+    let (dir, flags) = (home.path().join("data"), ["--shards", "1"]);
+    let mut server = Server::start_in(&dir, &flags);
+    (0..20).for_each(|number| drop(set_random(&mut server.client(), number)));
+    server.client().ok("SAVE");
+    assert!(server.stop().success());
+    damage_largest_table(&dir.join(corering_engine::layout::ShardPaths::of(corering_engine::ShardId(0)).tables));
+    let server = Server::start_in(&dir, &flags);
+    let mut client = server.client();
+    let (damaged, intact): (Vec<_>, Vec<_>) =
+        (0..20).map(|number| format!("key:{number}")).partition(|key| client.cmd(&format!("GET {key}")).is_error());
+    // The last reply is too long to be held back.
+    for before in [0, 1, intact.len()] {
+        let keys = format!("{} {}", intact[..before].join(" "), damaged[0]);
+        assert!(client.cmd(&format!("MGET {}", keys.trim())).is_error(), "after {before} keys");
+    }
+    assert_eq!(client.cmd(&format!("MGET {}", intact.join(" "))).as_array().unwrap().len(), intact.len());
+}
+
+#[test]
+fn a_node_that_restarts_without_a_root_quorum_serves_a_healthy_group_or_says_why_not() {
+    let mut cluster = two_groups(&[]);
+    // Group 0 needs only node 0 from now on, and the root group needs node 1 too.
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    tool(0, &["cluster", "alone", "--group", "0"], &[&cluster.dir(0)]);
+    (0..2).for_each(|node| cluster.start(node, &[]));
+    until("a write succeeds", || !Client::connect(cluster.port(1)).cmd("SET b 1").is_error());
+    let (node_file, library) =
+        (cluster.dir(1).join("node"), "#!lua name=a\nredis.register_function('f', function() end)");
+    let outdated = std::fs::read(&node_file).unwrap();
+    until("the catalog changes", || {
+        !Client::connect(cluster.port(1)).call(&["FUNCTION", "LOAD", "REPLACE", library]).is_error()
+    });
+    cluster.nodes[1] = None;
+    restore_from(&copy_of(&cluster.dir(1)), &cluster.dir(1));
+    await_status(&cluster, "no leader: ");
+    for reply in ["1", "CLUSTERDOWN this node lacks the latest users and settings"] {
+        cluster.start(1, &[]);
+        let mut client = Client::connect(cluster.port(1));
+        until(reply, || text(&client.cmd("GET b")).starts_with(reply));
+        expect(&mut client, "PING => PONG");
+        cluster.nodes[1] = None;
+        std::fs::write(&node_file, &outdated).unwrap();
+    }
+}

@@ -1,0 +1,123 @@
+//! Replicas that run, but that no quorum can rely on.
+
+use std::rc::Rc;
+
+use corering_engine::raft::RaftGroup as _;
+use corering_engine::raft::format::peer::Frame as RaftFrame;
+use corering_engine::raft::protocol::Message;
+use corering_engine::runtime::peers::NodeId;
+use corering_simulator::Link;
+
+use super::cluster::{Cluster, FAILOVER, with_cluster};
+use super::for_each_seed;
+use crate::frames::Frame;
+use crate::{GroupId, UNRESPONSIVE_AFTER};
+
+fn with_one_group(seed: u64, nodes: u16, test: impl FnOnce(&Rc<Cluster>)) {
+    let run = |cluster: &Rc<Cluster>| {
+        cluster.split_into(1);
+        cluster.settle();
+        test(cluster);
+    };
+    with_cluster(seed, nodes, Link::RELIABLE, |_| (), run);
+}
+
+#[test]
+fn a_full_disk_stops_the_root_group_only_at_a_voter() {
+    for_each_seed(0..1, |seed| {
+        with_one_group(seed, 4, |cluster| {
+            let leader = cluster.root_leader().unwrap().own_node().unwrap();
+            for (node, is_accepted) in [(NodeId(3), true), (NodeId((leader.0 + 1) % 3), false)] {
+                let machine = cluster.world.machine(node);
+                machine.set_capacity(Some(1 << 40));
+                let space = machine.host().fs().space().unwrap();
+                machine.set_capacity(Some(space.total - space.free + (512 << 10)));
+                cluster.run_for(5 * FAILOVER);
+                let put = cluster.block_on(async |cluster| {
+                    let put = async |leader: std::sync::Arc<crate::Leader>| {
+                        let keyspace = crate::DecisionRecord::KEYSPACE;
+                        leader.client.put(keyspace, b"key", b"value", Default::default()).await
+                    };
+                    cluster.request(None, put).await
+                });
+                assert_eq!(put.is_ok(), is_accepted, "node {node}: {put:?}");
+            }
+        });
+    });
+}
+
+fn spare_voters(cluster: &Cluster) -> usize {
+    cluster.root_leader().unwrap().health(&cluster.view(), &[])[0].spare_voters
+}
+
+fn follower(cluster: &Cluster) -> NodeId {
+    let leaders = Vec::from_iter(cluster.leaders().into_iter().map(|(node, _)| node));
+    cluster.node_ids().find(|node| !leaders.contains(node)).unwrap()
+}
+
+/// With a hung disk, a replica still answers heartbeats.
+#[test]
+fn a_voter_that_acknowledges_no_entries_does_not_count() {
+    for_each_seed(1..3, |seed| {
+        with_one_group(seed, 3, |cluster| {
+            let id = cluster.nodes.borrow()[&follower(cluster)].replica(GroupId(0)).unwrap().raft.status().id;
+            *cluster.drops.borrow_mut() = Box::new(move |frame| {
+                let Some(Frame::OfGroup(_, bytes)) = frame else { return false };
+                RaftFrame::decode(bytes)
+                    .is_ok_and(|it| it.from == id && !matches!(it.message, Message::HeartbeatReply { .. }))
+            });
+            assert_eq!(spare_voters(cluster), 1);
+            cluster.block_on(async |cluster| cluster.put(b"key", b"value").await);
+            cluster.run_for(UNRESPONSIVE_AFTER + 2 * FAILOVER);
+            assert_eq!(spare_voters(cluster), 0);
+            *cluster.drops.borrow_mut() = Box::new(|_| false);
+            cluster.wait_until("the voter counts again", || spare_voters(cluster) == 1);
+        });
+    });
+}
+
+#[test]
+fn a_voter_that_has_restarted_counts_only_once_it_has_responded() {
+    for_each_seed(1..3, |seed| {
+        with_one_group(seed, 3, |cluster| {
+            let node = follower(cluster);
+            let id = cluster.nodes.borrow()[&node].replica(GroupId(0)).unwrap().raft.status().id;
+            let run = cluster.view().nodes[&node].0.run;
+            *cluster.drops.borrow_mut() = Box::new(
+                move |frame| matches!(frame, Some(Frame::OfGroup(_, bytes)) if RaftFrame::decode(bytes).is_ok_and(|it| it.from == id)),
+            );
+            cluster.crash(node, corering_simulator::CrashKind::Process);
+            cluster.start(node);
+            cluster.wait_until("its replica runs", || {
+                let view = cluster.view();
+                view.nodes[&node].0.run != run && view.replica(node, GroupId(0)).is_some()
+            });
+            cluster.run_for(FAILOVER);
+            assert_eq!(spare_voters(cluster), 0);
+        });
+    });
+}
+
+#[test]
+fn leaders_leave_both_ends_of_a_broken_link_and_return_after_its_repair() {
+    let run = |cluster: &Rc<Cluster>| {
+        cluster.split_into(4);
+        cluster.settle();
+        let root = cluster.root_leader().unwrap();
+        let [middle, one, other] = [0, 1, 2].map(|offset| NodeId((root.own_node().unwrap().0 + offset) % 3));
+        cluster.world.partition(one, other);
+        cluster.world.partition(other, one);
+        cluster.wait_until("all nodes know all leaders", || {
+            let knows_all = |node: &crate::Groups| node.view().groups.values().all(|it| it.leader == Some(middle));
+            cluster.nodes.borrow().values().all(|node| knows_all(node))
+        });
+        cluster.run_for(30 * FAILOVER);
+        assert!(root.broken_links().contains(&(one, other)));
+        assert!(cluster.leaders().iter().all(|(node, _)| *node == middle));
+        cluster.world.heal();
+        cluster.wait_until("even leaders", || {
+            [one, other].iter().all(|node| cluster.leaders().iter().any(|it| it.0 == *node))
+        });
+    };
+    for_each_seed(0..1, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), run));
+}
