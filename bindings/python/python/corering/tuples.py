@@ -30,7 +30,8 @@ def pack(elements: Elements) -> bytes:
 
     Elements of different types sort in this order: None, bytes, str, nested tuple, int, float,
     bool, `uuid.UUID`. So `1` and `1.0` are different keys, as are `0.0` and `-0.0`. The magnitude of
-    an int must fit in 64 bits. A NumPy number or boolean is packed as its Python value.
+    an int must fit in 64 bits. A NumPy number or boolean is packed as its Python value; where NumPy
+    still lets a boolean be an index, it is packed as an int.
     """
     if not isinstance(elements, (tuple, list)):
         raise TypeError(f"pack takes a tuple, not {type(elements).__name__}; for one element write (element,)")
@@ -69,12 +70,12 @@ def _pack_element(element: Any, depth: int) -> bytes:
         return b"%c%b\x00" % (_TUPLE, b"".join([_pack_element(inner, depth + 1) for inner in element]))
     if isinstance(element, uuid.UUID):
         return bytes([_UUID]) + element.bytes
-    # NumPy's booleans, and its floats that are no `float`, but convert exactly. Before the integers,
-    # because older versions of NumPy give a boolean an `__index__`.
-    if getattr(getattr(element, "dtype", None), "char", None) in ("?", "e", "f") and getattr(element, "shape", None) == ():
-        return _pack_element(element.item(), depth)
+    # This includes the booleans of older versions of NumPy, whose stored keys must not change.
     if hasattr(element, "__index__"):
         return _pack_int(operator.index(element))
+    # NumPy's booleans, and its floats that are no `float`, but convert exactly.
+    if getattr(getattr(element, "dtype", None), "char", None) in ("?", "e", "f") and getattr(element, "shape", None) == ():
+        return _pack_element(element.item(), depth)
     name = f"{type(element).__module__}.{type(element).__name__}".removeprefix("builtins.")
     raise TypeError(f"a tuple may hold None, bytes, str, tuple, int, float, bool and UUID, not {name}")
 
