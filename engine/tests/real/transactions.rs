@@ -341,7 +341,7 @@ fn an_abandoned_transaction_times_out() {
     next.get_for_update(KS, b"k").unwrap();
     next.put(KS, b"k", b"next").unwrap();
     next.commit().wait().unwrap();
-    assert_tx_error(abandoned.commit().wait(), |r| matches!(r, TxError::Wounded | TxError::TooOld { .. }));
+    assert_tx_error(abandoned.commit().wait(), |r| matches!(r, TxError::TooOld { .. }));
     assert_eq!(get_bytes(&client, b"k"), Some(b"next".to_vec()));
 }
 

@@ -401,19 +401,15 @@ impl Transaction {
             return Err(Error::Tx(TxError::Ended { how }));
         }
         let (age_ms, max_ms) = (self.age_ms(), self.options.timeout.as_millis() as u64);
-        let tx_error = if self.status.is_wounded() {
-            TxError::Wounded
-        } else if age_ms > max_ms {
-            TxError::TooOld { age_ms, max_ms }
+        // A waiter takes the key locks at the timeout. A retry would only lose them again.
+        let is_wounded = self.status.is_wounded();
+        if age_ms > max_ms || is_wounded && age_ms == max_ms {
+            Err(self.abort(TxError::TooOld { age_ms, max_ms }, "it exceeded its timeout"))
+        } else if is_wounded {
+            Err(self.abort(TxError::Wounded, "an older transaction needed its keys"))
         } else {
-            return Ok(());
-        };
-        let how = if tx_error == TxError::Wounded {
-            "an older transaction needed its keys"
-        } else {
-            "it exceeded its timeout"
-        };
-        Err(self.abort(tx_error, how))
+            Ok(())
+        }
     }
 
     /// Ends the transaction with an error.
