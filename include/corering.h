@@ -408,7 +408,7 @@ enum corering_open_flags
     /**
      * Let scans, counts and backups omit the keys of a damaged block, instead of returning CORRUPT.
      */
-    CORERING_OPEN_SKIP_DAMAGED_BLOCKS = 128,
+    CORERING_OPEN_SKIP_DAMAGED_BLOCKS = 256,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L

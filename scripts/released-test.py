@@ -5,7 +5,7 @@ The sources come from git; each directory in daemon/tests/released/ is named aft
 header, which tests ABI compatibility. C++ is compiled with the current headers, which tests source compatibility. A release's
 `exceptions.json` lists what cannot pass, each with its reason: either a replacement in a source file or a Python test to skip.
 
-Usage: python3 scripts/released-test.py BUILT PYTHON      BUILT contains libcorering.so; PYTHON has the package and pytest installed.
+Usage: python3 scripts/released-test.py BUILT PYTHON      BUILT contains libcorering.so and corering; PYTHON has the package and pytest installed.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 RELEASED = ROOT / "daemon" / "tests" / "released"
-# These are not standalone tests: a Rust test starts and kills them.
-DRIVEN = ("crash", "history")
+# These are not standalone tests: a Rust test prepares their data, or starts and kills them, or they are a library.
+DRIVEN = ("backend", "crash", "cursors", "history", "types")
+VECTORS = "engine/tests/tuple_vectors.txt"
 TIMEOUT_SECONDS = 600
 
 
@@ -47,7 +48,8 @@ def compile_and_run(source: Path, tree: Path, library: Path) -> str:
     with tempfile.TemporaryDirectory(dir=tree) as name:
         work = Path(name)
         run([*compiler, *flags, source, "-lcorering", "-o", work / "program"], work)
-        run([work / "program", work], work)
+        arguments = {"tuple": [work, tree / VECTORS], "tuples": [tree / VECTORS]}.get(source.stem, [work])
+        run([work / "program", *arguments], work)
     return "passed"
 
 
@@ -58,8 +60,9 @@ def run_pytest(python: str, tree: Path, left_out: list[str]) -> str:
 
 def checks_of(release: Path, tree: Path, library: Path, python: str) -> dict[str, Callable[[], str]]:
     """Unpacks a release's tests into `tree`."""
-    paths = ["README.md", "include", "bindings/c", "bindings/cpp"]
-    paths += [f"bindings/python/{name}" for name in ("tests", "README.md", "pyproject.toml")]
+    paths = ["README.md", "include", "bindings/c", "bindings/cpp", VECTORS]
+    paths += [f"bindings/python/{name}" for name in ("tests", "examples", "README.md", "pyproject.toml")]
+    paths = run(["git", "ls-tree", "--name-only", release.name, *paths], ROOT).split()
     tree.mkdir()
     run(["git", "archive", f"--output={tree}/sources.tar", release.name, *paths], ROOT)
     run(["tar", "-xf", "sources.tar"], tree)
@@ -92,6 +95,7 @@ def passes(name: str, check: Callable[[], str]) -> bool:
 
 def main() -> int:
     built, python = Path(sys.argv[1]).resolve(), sys.argv[2]
+    os.environ["CORERING_TEST_SERVER"] = str(built / "corering")
     with tempfile.TemporaryDirectory(prefix="corering-released-") as name:
         work = Path(name)
         for link in ("libcorering.so", "libcorering.so.0"):

@@ -68,7 +68,8 @@ pub enum corering_open_flags {
     /// too. Not with READ_ONLY or MUST_NOT_EXIST.
     CORERING_OPEN_SHARED = 64,
     /// Let scans, counts and backups omit the keys of a damaged block, instead of returning CORRUPT.
-    CORERING_OPEN_SKIP_DAMAGED_BLOCKS = 128,
+    // Released programs test that 128 is refused.
+    CORERING_OPEN_SKIP_DAMAGED_BLOCKS = 256,
 }
 use corering_open_flags::*;
 

@@ -58,9 +58,9 @@ class AsyncCursor(AsyncIterator[E]):
 
     __module__ = "corering.aio"
 
-    def __init__(self, scan: Scan[E], start: Callable[[Callable[[], Any]], asyncio.Future[Any]]) -> None:
+    def __init__(self, scan: Scan[E], start: Optional[Callable[[Callable[[], Any]], asyncio.Future[Any]]] = None) -> None:
         self._scan: Scan[E] = scan
-        self._start = start
+        self._start = start or (lambda call: asyncio.get_running_loop().run_in_executor(None, call))
         #: The last call in another thread, which outlives a cancelled task.
         self._running: Optional[asyncio.Future[Any]] = None
 
