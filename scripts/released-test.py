@@ -5,7 +5,8 @@ The sources come from git; each directory in daemon/tests/released/ is named aft
 header, which tests ABI compatibility. C++ is compiled with the current headers, which tests source compatibility. A release's
 `exceptions.json` lists what cannot pass, each with its reason: either a replacement in a source file or a Python test to skip.
 
-Usage: python3 scripts/released-test.py BUILT PYTHON      BUILT contains libcorering.so and corering; PYTHON has the package and pytest installed.
+Usage: python3 scripts/released-test.py BUILT PYTHON
+BUILT contains libcorering.so and corering; PYTHON has the package and pytest installed.
 """
 
 from __future__ import annotations

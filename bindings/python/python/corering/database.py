@@ -909,13 +909,14 @@ def open_database(
     db = Database(handle[0], os.fspath(path), read_only=read_only, remote=shared)
     db._keeps_history = history_bytes is not None
     db._is_encrypted = encryption_key is not None
+    inherited = {**given, "skip_damaged_blocks": skip_damaged_blocks}
     if read_only:
-        db._reopen = (os.path.realpath(path), {**given, "read_only": True, "skip_damaged_blocks": skip_damaged_blocks})
+        db._reopen = (os.path.realpath(path), {**inherited, "read_only": True})
     elif shared:
         # The copy may become the owner, so it needs all options.
         archive = None if keep_log is None else os.path.abspath(keep_log)
         same = {"durability": level, "pin_threads": pin_threads, "keep_log": archive, "compression": compression}
-        db._reopen = (os.path.realpath(path), {**given, **same, "skip_damaged_blocks": skip_damaged_blocks, "shared": True, "must_exist": True})
+        db._reopen = (os.path.realpath(path), {**inherited, **same, "shared": True, "must_exist": True})
     db.log_messages()
     return db
 
