@@ -67,14 +67,16 @@ def test_each_surviving_node_announces_the_new_leader_once(demo: Demo) -> None:
     former = demo.leader()
     call(former, "CONFIG", "SET", "sentinel-master-names", "mymaster")
     survivors = [port for port in demo.ports if port != former]
+    for port in survivors:
+        call(port, "SENTINEL", "MASTER", "any")
     with ExitStack() as stack:
         listeners = [stack.enter_context(redis.Redis(HOST, port, decode_responses=True).pubsub()) for port in survivors]
         for listener in listeners:
             listener.subscribe("+switch-master")
             until("it has subscribed", listener.get_message)
         with demo.leader_down():
-            messages = [until("the announcement", listener.get_message)["data"] for listener in listeners]
-        assert messages == [f"mymaster {HOST} {former} {HOST} {demo.leader()}"] * 2
+            messages = [until("the announcement", listener.get_message)["data"] for listener in listeners for _ in range(2)]
+        assert messages == [f"{name} {HOST} {former} {HOST} {demo.leader()}" for name in ("any", "mymaster")] * 2
         assert [listener.get_message() for listener in listeners] == [None, None]
 
 
