@@ -81,6 +81,15 @@ fn shutdown_waits_until_pending_replies_are_read() {
     let mut server = Server::start(&["--unixsocket", path.to_str().unwrap()]);
     let mut watcher = server.client();
     watcher.ok(&format!("SET k {}", "v".repeat(4000)));
+    let mut polls = 0;
+    let mut commands = || {
+        polls += 1;
+        let info = watcher.text("INFO stats");
+        let line = info.lines().find_map(|line| line.strip_prefix("total_commands_processed:")).unwrap();
+        line.parse::<usize>().unwrap()
+    };
+    // Growing a cluster takes commands too.
+    let at_start = commands();
     let reply = "$4000\r\n".len() + 4000 + "\r\n".len();
     let mut clients: Vec<UnixStream> = (30..80)
         .map(|requests| {
@@ -94,13 +103,6 @@ fn shutdown_waits_until_pending_replies_are_read() {
             stream
         })
         .collect();
-    let mut polls = 0;
-    let mut commands = || {
-        polls += 1;
-        let info = watcher.text("INFO stats");
-        let line = info.lines().find_map(|line| line.strip_prefix("total_commands_processed:")).unwrap();
-        line.parse::<usize>().unwrap()
-    };
     let mut last = commands();
     // Wait until no command other than INFO runs between two polls.
     until("the server reads no more requests", || {
@@ -108,8 +110,8 @@ fn shutdown_waits_until_pending_replies_are_read() {
         let before = std::mem::replace(&mut last, commands());
         last == before + 1
     });
-    // Subtract the `SET` and the polls.
-    let gets = last - 1 - polls;
+    // Subtract the polls after the first.
+    let gets = last - at_start - (polls - 1);
     server.signal("TERM");
     std::thread::sleep(Duration::from_millis(300));
     let read = |stream: &mut UnixStream| {
