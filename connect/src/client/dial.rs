@@ -198,9 +198,8 @@ impl Dialer {
         deadline: Instant,
         left: &mut VecDeque<String>,
     ) -> Result<Dialed> {
-        let (Target::Servers { tls, .. }, liveness) = (&self.target, || Liveness::Answers(SERVER_SILENCE_MAX)) else {
-            unreachable!("the caller has checked")
-        };
+        let Target::Servers { tls, .. } = &self.target else { unreachable!("the caller has checked") };
+        let liveness = || Liveness::Answers(SERVER_SILENCE_MAX);
         if address.starts_with('/') {
             let until = Instant::now() + attempt_timeout(deadline, left.is_empty());
             return self.dial_server(

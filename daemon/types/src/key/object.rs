@@ -146,7 +146,7 @@ pub fn memory_usage<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<
     })
 }
 
-/// The size of a key's value. That of a collection is estimated from so many of its elements.
+/// The size of a key's value. A collection's size is estimated from `samples` elements.
 pub fn value_bytes(found: &KeyView<'_>, samples: u64) -> Result<u64, CommandError> {
     match found.collection_type() {
         Some(value_type) => {
