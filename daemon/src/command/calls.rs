@@ -40,6 +40,11 @@ pub const COMMANDS: &[Command] = &[Command::new("calls", -3, CommandGroup::Conne
 
 const NO_LEADER: CommandError = CommandError::fixed("CLUSTERDOWN the cluster has no leader");
 
+/// The refusal of a request for a group of a grown cluster.
+pub fn no_group_leader(group: GroupId) -> String {
+    format!("CLUSTERDOWN group {group} has no leader that this node can reach")
+}
+
 fn calls<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         if request.arg(1) != VERSION.to_string().as_bytes() {
@@ -114,7 +119,7 @@ fn greeting(session: &Session, group: GroupId, needs_leader: bool) -> Result<(St
                 .leader_of(group)
                 .and_then(|(leader, _)| report.nodes.iter().find(|node| node.number == leader.0));
             let leader = leader.filter(|leader| leader.id != report.own_id).ok_or_else(|| match groups.is_grown() {
-                true => CommandError::text(format!("CLUSTERDOWN group {group} has no leader that this node can reach")),
+                true => CommandError::text(no_group_leader(group)),
                 false => NO_LEADER,
             })?;
             return Err(CommandError::text(format!("REDIRECT {}", leader.address)));

@@ -6,7 +6,7 @@
 pub mod admin;
 pub mod admit;
 pub mod cache_rules;
-mod calls;
+pub mod calls;
 mod catalog;
 pub mod dispatch;
 pub mod families;

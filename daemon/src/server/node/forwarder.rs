@@ -22,6 +22,7 @@ use super::router::Others;
 use super::thread::{NodeThread, POLL_INTERVAL};
 use super::uplink::{LeaderLink, Uplink};
 use crate::command::admin::cluster::write_status;
+use crate::command::calls::no_group_leader;
 use crate::command::route::Route;
 use crate::command::{script, table};
 use crate::connection::forwarding::batch::{Batch, Effects};
@@ -528,7 +529,7 @@ impl Forwarder {
             (None, Some(error)) => format!("CLUSTERDOWN the leader cannot be reached: {error}"),
             (None, None) => NO_LEADER.to_owned(),
             (Some(group), Some(error)) => format!("CLUSTERDOWN the leader of group {group} cannot be reached: {error}"),
-            (Some(group), None) => format!("CLUSTERDOWN group {group} has no leader that this node can reach"),
+            (Some(group), None) => no_group_leader(group),
         };
         self.lacks_catalog = false;
         let unknown = refusal.replacen("CLUSTERDOWN", "UNKNOWN the command may or may not have been executed:", 1);
