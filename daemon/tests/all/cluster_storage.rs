@@ -118,6 +118,31 @@ fn full_disks_refuse_writes_and_nodes_restart_on_them() {
     assert!(cluster.nodes.iter_mut().flatten().all(Server::is_running), "{}", cluster.logs());
 }
 
+#[test]
+fn writes_go_on_beside_the_full_disk_of_the_leader() {
+    const LEN: usize = 200_000;
+    let shape = DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
+    let Some(disk) = SmallDisk::create("writes_go_on_beside_the_full_disk_of_the_leader", &shape) else { return };
+    let mut cluster = Cluster::bootstrap_after(&[], |cluster| {
+        cluster.stop(0);
+        std::fs::remove_dir_all(cluster.dir(0)).unwrap();
+        std::fs::create_dir(disk.path().join("data")).unwrap();
+        std::os::unix::fs::symlink(disk.path().join("data"), cluster.dir(0)).unwrap();
+        cluster.start(0, &[]);
+    });
+    let (other_program, space) = (disk.path().join("other"), rustix::fs::statvfs(disk.path()).unwrap());
+    std::fs::write(&other_program, value(0, (space.f_bavail * space.f_frsize) as usize - (8 << 20))).unwrap();
+    (0..60).for_each(|n| until("the write is accepted", || !set(&cluster, n, LEN).is_error()));
+    let status = cluster.run(&["cluster"]).unwrap();
+    assert!(status.contains("two voters") && status.contains("the disk of node 0 is full"), "{status}");
+    assert!(cluster.nodes.iter_mut().flatten().all(Server::is_running), "{}", cluster.logs());
+
+    std::fs::remove_file(other_program).unwrap();
+    cluster.await_voters(NODES);
+    transfer_leadership(&cluster, 0);
+    assert!((0..60).step_by(7).all(|n| has_value(&cluster, n, LEN)));
+}
+
 fn files_in(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     entries.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()

@@ -276,6 +276,12 @@ impl Sim {
         self.shared().lock().disk.capacity = capacity;
     }
 
+    /// Disk operations that start within `time` from now do not end before it is over.
+    pub fn hang_disk(&self, time: std::time::Duration) {
+        let mut state = self.shared().lock();
+        state.disk_hangs_until = state.now + time.as_nanos() as u64;
+    }
+
     /// Moves the wall clock forward or backward.
     pub fn jump_wall_ms(&self, by: i64) {
         self.shared().lock().wall_offset_ms += by;

@@ -70,6 +70,8 @@ pub(super) struct SimState {
     pub disk: Disk,
     pub faults: Faults,
     pub faults_on: bool,
+    /// No disk operation that starts before this time ends before it.
+    pub disk_hangs_until: u64,
     /// Files with a lost or misdirected write.
     pub silent_faults: Vec<(String, Fault)>,
     pub trace: Trace,
@@ -111,6 +113,7 @@ impl SimState {
             disk,
             faults: Faults::default(),
             faults_on: true,
+            disk_hangs_until: 0,
             silent_faults: Vec::new(),
             points: CrashPoints::default(),
             now: 0,
@@ -210,7 +213,7 @@ impl SimState {
             *self.trace.counters.faults.entry(Fault::Slow).or_default() += 1;
             return ns * self.rng_time.between(10, 10_000);
         }
-        ns
+        ns + self.disk_hangs_until.saturating_sub(self.now)
     }
 
     /// Records the engine's stores to shared regions as changes to their files. Returns the path of

@@ -97,7 +97,7 @@ impl Leadership {
         context.spawn(Box::pin(run_proposer(Rc::clone(&context))));
         context.spawn(Box::pin(run_read_index(Rc::clone(&context))));
         if let Some((monitor, disk_budget)) = monitor {
-            let supervisor = Supervisor::new(Rc::clone(&context), monitor, disk_budget);
+            let supervisor = Supervisor::new(Rc::clone(&context), monitor, disk_budget, voting.voters);
             context.spawn(Box::pin(supervisor.run()));
         }
         context.spawn(Box::pin(run_membership(Rc::clone(&context), voting)));
@@ -267,9 +267,9 @@ async fn run_membership(context: Rc<LeaderContext>, voting: VoterPolicy) {
         if status.term != *term || status.leader != Some(status.id) {
             return;
         }
-        let damaged = monitor.as_ref().map(|monitor| monitor.damaged(&status)).unwrap_or_default();
+        let unfit = monitor.as_ref().map(|monitor| monitor.unfit_to_vote(&status)).unwrap_or_default();
         let is_caught_up = |id| {
-            !damaged.contains(&id)
+            !unfit.contains(&id)
                 && status
                     .match_indexes
                     .iter()

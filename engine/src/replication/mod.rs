@@ -13,6 +13,7 @@
 
 mod follower;
 pub mod format;
+mod full_disk;
 mod last_entry;
 mod leader;
 mod membership;

@@ -2,7 +2,7 @@
 //!
 //! Guards: a report counts only if its sender is a member. Reports may be lost or late, so they are
 //! repeated.
-//! Leaves to `space.rs` and `repair.rs`: what the leader does with them.
+//! Leaves to `space.rs`, `full_disk.rs` and `repair.rs`: what the leader does with them.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -12,11 +12,13 @@ use std::time::Duration;
 
 use corering_base::error::Error;
 use corering_base::event::Event;
+use corering_raft::format::peer::{appends_entries, demands_snapshot};
 use corering_raft::{LogIndex, RaftGroup, RaftOptions, RaftStatus, ReplicaId};
 use corering_runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_runtime::{Clock, Executor, Fs, Host, TaskClass};
 use parking_lot::Mutex;
 
+use super::full_disk::Disks;
 use super::space::SpaceBudget;
 use super::{repair, until_next_period};
 use crate::replication::format::health::HealthReport;
@@ -40,6 +42,9 @@ pub struct HealthMonitor {
     clock: Arc<dyn Clock>,
     raft_options: RaftOptions,
     replicas_on_disk: AtomicU64,
+    /// The bytes of entries that this replica may accept until the next tick. Only a learner has a
+    /// limit, because the leader watches the disks of the voters.
+    entry_bytes_left: AtomicU64,
     own: Mutex<OwnHealth>,
     /// The last report from each node, and its arrival time.
     received: Mutex<BTreeMap<NodeId, (HealthReport, u64)>>,
@@ -72,6 +77,7 @@ impl HealthMonitor {
             clock: host.clock(),
             raft_options,
             replicas_on_disk: 1.into(),
+            entry_bytes_left: u64::MAX.into(),
             own,
             received,
             tick,
@@ -98,11 +104,36 @@ impl HealthMonitor {
         until_next_period(&*self.clock, TICK)
     }
 
-    /// Consumes a frame if it is a health report. Other frames are for Raft.
+    /// Consumes a frame if it is a health report, or would need space that is lacking. Other frames are for Raft.
     pub fn on_frame(&self, on_frame: &ReceivedFrame) -> bool {
-        let Some(report) = HealthReport::decode(&on_frame.frame) else { return false };
+        let Some(report) = HealthReport::decode(&on_frame.frame) else { return !self.has_space_for(&on_frame.frame) };
         self.received.lock().insert(on_frame.from, (report, self.clock.monotonic_ns()));
         true
+    }
+
+    fn has_space_for(&self, frame: &[u8]) -> bool {
+        if demands_snapshot(frame) {
+            // It would discard its data for a snapshot that fills the disk and fails.
+            return self.entry_bytes_left.load(Ordering::Relaxed) >= 2 * self.raft_options.segment_bytes;
+        }
+        // The last frame may exceed the limit, so that a long one is not refused for ever.
+        let take = |left: u64| (left > 0).then(|| left.saturating_sub(frame.len() as u64));
+        !appends_entries(frame)
+            || self.entry_bytes_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+    }
+
+    /// The nodes whose replicas have too little space to vote, or to accept writes.
+    pub fn full_nodes(&self) -> Vec<NodeId> {
+        let status = self.group.status();
+        let disks = Disks { status: &status, reports: &self.reports(&status) };
+        status.members.iter().filter(|member| disks.is_short(member)).map(|member| member.node).collect()
+    }
+
+    /// The learners that must not be promoted, because they are damaged or would stop writes.
+    pub(super) fn unfit_to_vote(&self, status: &RaftStatus) -> Vec<ReplicaId> {
+        let disks = Disks { status, reports: &self.reports(status) };
+        let full = disks.ignored_learners().filter(|learner| disks.is_short(learner));
+        full.map(|learner| learner.id).chain(self.damaged(status)).collect()
     }
 
     /// Whether every other replica that reports has a damaged table, so that none can provide a
@@ -143,7 +174,9 @@ impl HealthMonitor {
 
     fn send(&self, to_all: bool) {
         let status = self.group.status();
-        let report = self.own_report(&status);
+        let (report, space) = self.own_report(&status);
+        let is_learner = status.members.iter().any(|member| member.id == status.id && !member.is_voter);
+        self.entry_bytes_left.store(if is_learner { space.entry_bytes_max() } else { u64::MAX }, Ordering::Relaxed);
         let frame: Arc<[u8]> = report.encode().into();
         let to_all = to_all || report.is_damaged || report.rebuild.is_some();
         for member in status.members.iter().filter(|member| member.id != status.id) {
@@ -154,19 +187,13 @@ impl HealthMonitor {
         }
     }
 
-    fn own_report(&self, status: &RaftStatus) -> HealthReport {
+    fn own_report(&self, status: &RaftStatus) -> (HealthReport, SpaceBudget) {
         let OwnHealth { applied, is_damaged, rebuild } = *self.own.lock();
         let (applied, unflushed) = applied.unwrap_or((status.commit_index, 0));
         let space = self.space(unflushed);
         let rebuild = rebuild.filter(|_| status.leader == Some(status.id));
-        HealthReport {
-            from: status.id,
-            applied,
-            headroom: space.headroom(),
-            resume: space.resume(),
-            is_damaged,
-            rebuild,
-        }
+        let (headroom, resume) = (space.headroom(), space.resume());
+        (HealthReport { from: status.id, applied, headroom, resume, is_damaged, rebuild }, space)
     }
 
     pub(super) fn space(&self, unflushed: u64) -> SpaceBudget {
@@ -209,7 +236,7 @@ impl HealthMonitor {
 
     /// The recent reports of the members, including this replica's.
     pub(super) fn reports(&self, status: &RaftStatus) -> Vec<(NodeId, HealthReport)> {
-        let (own, now) = (self.own_report(status), self.clock.monotonic_ns());
+        let (own, now) = (self.own_report(status).0, self.clock.monotonic_ns());
         let received = self.received.lock();
         let recent = |node| {
             let (report, at) = received.get(&node)?;

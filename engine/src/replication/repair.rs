@@ -21,14 +21,14 @@ const SILENT_MAX: Duration = Duration::from_millis(500);
 #[derive(PartialEq, Eq, Debug)]
 pub enum RepairStep {
     TransferLeadership(ReplicaId),
-    /// Change to this membership, in which a damaged replica is a learner.
+    /// Change to this membership, in which one more replica is a learner.
     Demote(Members),
     /// Allow the rebuild from a snapshot, once the current membership is committed.
     Rebuild(ReplicaId),
 }
 
 /// Whether a follower responds, and has the log up to `index`.
-fn is_current(status: &RaftStatus, id: ReplicaId, index: LogIndex) -> bool {
+pub fn is_current(status: &RaftStatus, id: ReplicaId, index: LogIndex) -> bool {
     status.match_indexes.iter().any(|(replica, match_index)| *replica == id && *match_index >= index)
         && status.since_last_contact.iter().any(|(replica, silent)| *replica == id && *silent < SILENT_MAX)
 }
@@ -50,13 +50,14 @@ pub fn next_step(status: &RaftStatus, damaged: &[ReplicaId], recent: LogIndex) -
         return Some(RepairStep::Rebuild(learner.id));
     }
     let voter = voters.iter().find(|voter| damaged.contains(&voter.id))?.id;
-    // The number of voters is even only while another repair is in progress.
+    // The number of voters is even only while another replica is left out.
     let can_spare_one = !voters.len().is_multiple_of(2) && voters.iter().all(is_up);
-    let demoted = status
-        .members
-        .iter()
-        .map(|member| Member { is_voter: member.is_voter && member.id != voter, ..member.clone() });
-    can_spare_one.then(|| RepairStep::Demote(demoted.collect()))
+    can_spare_one.then(|| demote(status, voter))
+}
+
+pub fn demote(status: &RaftStatus, voter: ReplicaId) -> RepairStep {
+    let after = |member: &Member| Member { is_voter: member.is_voter && member.id != voter, ..member.clone() };
+    RepairStep::Demote(status.members.iter().map(after).collect())
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! its memtables, compact, log deletes and restart.
 //! Does not: foresee other programs on the same disk, or protect a replica that is down or sends no
 //! reports.
+//! Leaves to `full_disk.rs`: which replicas' reports count.
 
 use std::collections::VecDeque;
 
@@ -42,6 +43,8 @@ pub struct SpaceBudget {
     needed: u64,
     /// Free bytes beyond those, and beyond the reserve for compactions.
     spare: u64,
+    /// The same, with the segment that is reserved for deletes.
+    spare_for_deletes: u64,
     segment_bytes: u64,
     is_half_full: bool,
 }
@@ -52,9 +55,12 @@ impl SpaceBudget {
         // One segment is preallocated, a restart starts another, and a third fills with deletes
         // before they are flushed.
         let needed = replicas * (3 * log.segment_bytes + log.retained_memory_bytes + flushed_size_max(unflushed));
-        let spare = disk.map_or(u64::MAX, |disk| disk.free.saturating_sub(needed + compaction_reserve(disk.total)));
+        let beyond = |needed: u64| {
+            disk.map_or(u64::MAX, |disk| disk.free.saturating_sub(needed + compaction_reserve(disk.total))) / replicas
+        };
+        let (spare, spare_for_deletes) = (beyond(needed), beyond(needed - replicas * log.segment_bytes));
         let is_half_full = disk.is_some_and(|disk| disk.free < disk.total / 2);
-        SpaceBudget { needed, spare: spare / replicas, segment_bytes: log.segment_bytes, is_half_full }
+        SpaceBudget { needed, spare, spare_for_deletes, segment_bytes: log.segment_bytes, is_half_full }
     }
 
     pub fn spare(self) -> u64 {
@@ -64,6 +70,11 @@ impl SpaceBudget {
     /// See [`HealthReport::headroom`].
     pub fn headroom(self) -> u64 {
         self.spare / SPACE_AMPLIFICATION
+    }
+
+    /// The bytes of entries that fit, whether or not the leader would admit them.
+    pub fn entry_bytes_max(self) -> u64 {
+        self.spare_for_deletes / SPACE_AMPLIFICATION
     }
 
     /// See [`HealthReport::resume`].

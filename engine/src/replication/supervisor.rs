@@ -2,7 +2,7 @@
 //! starts repairs.
 //!
 //! Guards: the quota is set before the first write of a term.
-//! Leaves to `space.rs` and `repair.rs`: the decisions.
+//! Leaves to `space.rs`, `full_disk.rs` and `repair.rs`: the decisions.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -10,17 +10,25 @@ use std::sync::Arc;
 use corering_base::ids::ShardId;
 use corering_raft::{LogIndex, RaftStatus, ReplicaId};
 
+use super::full_disk::Disks;
 use super::leader::LeaderContext;
 use super::monitor::{HealthMonitor, SLOW_TICKS};
 use super::repair::{self, RepairStep};
 use super::space::{Admission, QuotaLimit};
 use crate::shard::table_manager::disk_budget::DiskBudget;
 
+/// Why a replica must give up its leadership or its vote.
+enum Cause {
+    Damage,
+    FullDisk,
+}
+
 pub(super) struct Supervisor {
     context: Rc<LeaderContext>,
     monitor: Arc<HealthMonitor>,
     disk_budget: Arc<DiskBudget>,
     admission: Admission,
+    voters_wanted: usize,
     /// The commit index at the previous tick.
     recent: LogIndex,
     /// A replica to be rebuilt, and the last log index when it was first seen as a learner.
@@ -33,6 +41,7 @@ impl Supervisor {
         context: Rc<LeaderContext>,
         monitor: Arc<HealthMonitor>,
         disk_budget: Arc<DiskBudget>,
+        voters_wanted: usize,
     ) -> Supervisor {
         let (status, admission) = (context.group.status(), Admission::default());
         let mut supervisor = Supervisor {
@@ -40,6 +49,7 @@ impl Supervisor {
             monitor,
             disk_budget,
             admission,
+            voters_wanted,
             recent: status.commit_index,
             rebuild: None,
             has_started_transfer: false,
@@ -90,22 +100,29 @@ impl Supervisor {
             entries.wanted.set();
         }
         let was_full = self.admission.is_full();
-        let Some(QuotaLimit { bytes, node }) = self.admission.limit(used, &self.monitor.reports(status)) else {
-            return;
-        };
+        let mut reports = self.monitor.reports(status);
+        let ignored = Vec::from_iter(Disks { status, reports: &reports }.ignored_learners().map(|it| it.id));
+        reports.retain(|(_, report)| !ignored.contains(&report.from));
+        let Some(QuotaLimit { bytes, node }) = self.admission.limit(used, &reports) else { return };
         entries.quota.set_limit(bytes, format!("the disk of node {node}").into());
         match (was_full, self.admission.is_full()) {
             (false, true) => {
                 tracing::error!(%node, "a node's disk is full: writes are refused; reads and deletes continue")
             }
-            (true, false) => tracing::info!("all nodes have free disk space again: writes resume"),
+            (true, false) => tracing::info!("the voters have free disk space again: writes resume"),
             (false, false) | (true, true) => {}
         }
     }
 
     fn repair(&mut self, status: &RaftStatus) {
         let group = &self.context.group;
-        let step = repair::next_step(status, &self.monitor.damaged(status), self.recent);
+        let (step, cause) = match repair::next_step(status, &self.monitor.damaged(status), self.recent) {
+            None => {
+                let disks = Disks { status, reports: &self.monitor.reports(status) };
+                (disks.next_step(self.voters_wanted, self.recent), Cause::FullDisk)
+            }
+            step => (step, Cause::Damage),
+        };
         let waiting = self.rebuild.take();
         // A step that Raft rejects is retried at the next tick.
         match step {
@@ -113,15 +130,27 @@ impl Supervisor {
             // down.
             Some(RepairStep::TransferLeadership(target)) if !self.has_started_transfer => {
                 self.has_started_transfer = group.transfer_leadership(status.term, Some(target)).is_ok();
-                if self.has_started_transfer {
-                    tracing::warn!("transferring leadership, because a table of this replica is damaged");
+                match cause {
+                    _ if !self.has_started_transfer => {}
+                    Cause::Damage => {
+                        tracing::warn!("transferring leadership, because a table of this replica is damaged")
+                    }
+                    Cause::FullDisk => {
+                        tracing::warn!("transferring leadership, because this node's disk is nearly full")
+                    }
                 }
             }
             Some(RepairStep::Demote(members)) => {
                 let demoted =
                     status.members.iter().zip(&members).find(|(old, new)| old != new).map(|(old, _)| old.node);
-                if let (Some(node), Ok(_)) = (demoted, group.change_members(status, members)) {
-                    tracing::warn!(%node, "a replica has a damaged table: it has no vote until it is rebuilt from a snapshot");
+                match (demoted, group.change_members(status, members), cause) {
+                    (Some(node), Ok(_), Cause::Damage) => {
+                        tracing::warn!(%node, "a replica has a damaged table: it has no vote until it is rebuilt from a snapshot")
+                    }
+                    (Some(node), Ok(_), Cause::FullDisk) => {
+                        tracing::error!(%node, "a node's disk is nearly full: writes go on without its vote until it has space")
+                    }
+                    (None, ..) | (_, Err(_), _) => {}
                 }
             }
             Some(RepairStep::Rebuild(id)) => {

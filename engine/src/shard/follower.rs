@@ -41,15 +41,15 @@ pub fn damage_in(tables: &TableSet) -> Option<Error> {
     Some(Error::corrupt(table.path(), 0, "a block of this table cannot be read"))
 }
 
-/// Whether the error says that a table is damaged or missing, which a snapshot from another replica
-/// repairs.
+/// Whether the error says that a table or a manifest is damaged or missing, which a snapshot from
+/// another replica repairs.
 pub fn is_table_damage(error: &Error) -> bool {
     let path = match error {
         Error::Corrupt { path, .. } => path,
         Error::Io { path, source, .. } if source.kind() == std::io::ErrorKind::NotFound => path,
         _ => return false,
     };
-    path.extension().is_some_and(|extension| extension == "table")
+    path.extension().is_some_and(|extension| extension == "table") || path.ends_with("manifest")
 }
 
 /// The next proposals for the shards.

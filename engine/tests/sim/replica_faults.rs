@@ -145,8 +145,40 @@ fn when_all_disks_fill_puts_are_rejected_and_deletes_free_space() {
 }
 
 #[test]
-fn the_leader_rejects_puts_when_a_followers_disk_is_full() {
-    for_each_seed(0..3, |seed| run_with(seed, |group, rng| fill_and_empty(group, &[1 + rng.index(2)])));
+fn the_leader_rejects_puts_when_the_disks_of_its_followers_are_full() {
+    for_each_seed(0..3, |seed| run_with(seed, |group, _| fill_and_empty(group, &[1, 2])));
+}
+
+/// The first node leads at the start.
+fn outlast_full_disk(group: &TestCluster, small: usize) -> Result<(), String> {
+    let (machine, keys) = (group.shared.world.machine(node(small)), 0..2 * DISK_BYTES / VALUE_BYTES as u64);
+    machine.set_capacity(Some(DISK_BYTES));
+    start_quiet(group, 0..NODES);
+    group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
+    for n in keys.clone() {
+        // A leadership transfer fails the put in flight, and writes may outrun the demotion.
+        let mut attempts = 0..20;
+        while let failure @ (Err(_) | Ok(Some(_))) = put(group, n..n + 1) {
+            attempts.next().ok_or(format!("{failure:?}"))?;
+            group.run_for(100 * MS)?;
+        }
+    }
+    restart(group, small);
+    group.run_for(3000 * MS)?;
+    let (_, status) = group.shared.leader().ok_or("there is no leader")?;
+    if status.members.iter().any(|member| member.is_voter == (member.node == node(small))) {
+        return Err(format!("the voters are not those with space: {status:?}"));
+    }
+    machine.set_capacity(None);
+    group.wait_until("the replica does not vote again", ClusterState::has_converged)?;
+    transfer_leadership(group, small)?;
+    if read(group, keys)? > 0 { Err("values are damaged".to_owned()) } else { converge(group) }
+}
+
+#[test]
+fn writes_go_on_beside_one_full_disk_and_its_replica_returns_once_it_has_space() {
+    for_each_seed(0..2, |seed| run_with(seed, |group, _| outlast_full_disk(group, 0)));
+    for_each_seed(0..2, |seed| run_with(seed, |group, rng| outlast_full_disk(group, 1 + rng.index(2))));
 }
 
 #[test]
@@ -176,6 +208,8 @@ fn replicas_survive_disks_that_another_program_fills() {
 enum TablePart {
     Block,
     Footer,
+    /// Not a bit of a table, but the whole list of them.
+    Manifest,
 }
 
 /// Restarts a node with a flipped bit in its largest table.
@@ -187,6 +221,9 @@ fn damage(group: &TestCluster, at: usize, part: TablePart) {
         let byte = match part {
             TablePart::Block => VALUE_BYTES as u64 / 2,
             TablePart::Footer => len - 5,
+            TablePart::Manifest => {
+                return disk.write("shard-0000/manifest", &disk.read("shard-0000/manifest").unwrap()[..10]).unwrap();
+            }
         };
         disk.flip_bit(path, byte, 2).unwrap();
     });
@@ -232,6 +269,11 @@ fn a_leader_that_reads_a_damaged_block_transfers_leadership_and_is_rebuilt() {
 fn two_damaged_replicas_are_rebuilt_one_after_the_other() {
     for_each_seed(0..3, |seed| run_with(seed, |group, _| repairs(group, &[1, 2], TablePart::Block)));
     for_each_seed(0..3, |seed| run_with(seed, |group, _| repairs(group, &[1, 2], TablePart::Footer)));
+}
+
+#[test]
+fn a_replica_with_a_truncated_manifest_is_rebuilt() {
+    for_each_seed(0..3, |seed| run_with(seed, |group, _| repairs(group, &[1], TablePart::Manifest)));
 }
 
 #[test]

@@ -37,8 +37,13 @@ pub struct GroupTotals {
 
 /// Adds the data groups to the root group's report.
 pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups) {
+    let describe_full = |node| {
+        format!(
+            "the disk of node {node} is full or nearly so: it loses its votes, or stops writes if the others are short of space too"
+        )
+    };
     if !groups.is_grown() {
-        return;
+        return report.warnings.extend(groups.root.monitor.full_nodes().into_iter().map(describe_full));
     }
     let (view, orders) = (groups.view(), groups.orders());
     let health = groups.health(&view, &Vec::from_iter(report.unreachable.iter().copied().map(NodeId)));
@@ -57,12 +62,7 @@ pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups) {
     };
     report.groups = health.iter().map(|group| describe_group(&view, &orders, group)).collect();
     report.warnings.extend(shortage.into_iter().chain(unequal_settings(&view, groups.policy(&view))));
-    report.warnings.extend(
-        groups
-            .full_nodes(&view)
-            .iter()
-            .map(|node| format!("the disk of node {node} is full or nearly so, which stops the writes of its groups")),
-    );
+    report.warnings.extend(groups.full_nodes(&view).into_iter().map(describe_full));
     report.warnings.extend(groups.refused_splits(&view).into_iter().map(str::to_owned));
     let describe_link = |(node, other)| format!("node {node} does not hear node {other}, although both are running");
     report.warnings.extend(groups.broken_links().into_iter().map(describe_link));

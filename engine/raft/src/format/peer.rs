@@ -27,12 +27,24 @@ use crate::{Algorithm, FeatureLevel, LogId, LogIndex, ReplicaId, Term};
 const CRC: Range<usize> = 0..4;
 const HEADER_LEN: usize = 84;
 const KIND_AT: usize = 5;
+const APPEND_ENTRIES: u8 = 8;
+const LOG_COMPACTED: u8 = 12;
 
 /// Whether a frame may be sent ahead of earlier ones. Log replication messages may not, because the
 /// log would seem to have gaps.
 pub fn may_overtake(frame: &[u8]) -> bool {
     // Election messages, heartbeats and heartbeat replies.
     frame.get(KIND_AT).is_some_and(|kind| matches!(kind, 1..=7 | 13..=15))
+}
+
+/// Whether a frame brings a follower log entries.
+pub fn appends_entries(frame: &[u8]) -> bool {
+    frame.len() > HEADER_LEN && frame[KIND_AT] == APPEND_ENTRIES
+}
+
+/// Whether a frame tells a follower that it needs a snapshot.
+pub fn demands_snapshot(frame: &[u8]) -> bool {
+    frame.get(KIND_AT) == Some(&LOG_COMPACTED)
 }
 
 /// The sender's wall-clock readings, in heartbeats and their replies. Unix milliseconds; zero: not
@@ -78,12 +90,14 @@ impl Frame {
             }
             Message::HeartbeatReply { term, sent_at, no_vote } => (7, *term, *sent_at, *no_vote, self.write_ns, &[]),
             Message::AppendEntries { term, prev, commit_index, entries } => {
-                (8, *term, prev.term.0, prev.index.0, commit_index.0, entries)
+                (APPEND_ENTRIES, *term, prev.term.0, prev.index.0, commit_index.0, entries)
             }
             Message::AppendAccepted { term, through } => (9, *term, through.0, 0, 0, &[]),
             Message::AppendRejected { term, rejected, hint } => (10, *term, hint.term.0, hint.index.0, rejected.0, &[]),
             Message::TimeoutNow { term } => (11, *term, 0, 0, 0, &[]),
-            Message::LogCompacted { term, compacted } => (12, *term, compacted.term.0, compacted.index.0, 0, &[]),
+            Message::LogCompacted { term, compacted } => {
+                (LOG_COMPACTED, *term, compacted.term.0, compacted.index.0, 0, &[])
+            }
             Message::VoteRejected { term, committed, is_pre_vote } => {
                 (5, *term, committed.term.0, committed.index.0, 1 + u64::from(*is_pre_vote), &[])
             }
@@ -149,11 +163,11 @@ impl Frame {
             5 => Message::VoteRejected { term, committed: log_id, is_pre_vote: c == 2 },
             6 => Message::Heartbeat { term, sent_at: a, commit_index: LogIndex(b), needed_after: LogIndex(c) },
             7 => Message::HeartbeatReply { term, sent_at: a, no_vote: b },
-            8 => Message::AppendEntries { term, prev: log_id, commit_index: LogIndex(c), entries },
+            APPEND_ENTRIES => Message::AppendEntries { term, prev: log_id, commit_index: LogIndex(c), entries },
             9 => Message::AppendAccepted { term, through: LogIndex(a) },
             10 => Message::AppendRejected { term, rejected: LogIndex(c), hint: log_id },
             11 => Message::TimeoutNow { term },
-            12 => Message::LogCompacted { term, compacted: log_id },
+            LOG_COMPACTED => Message::LogCompacted { term, compacted: log_id },
             13 => Message::Prepare { term, is_transfer: c != 0 },
             14 => Message::Promise { term, last: log_id },
             15 => Message::Fetch { term, last: log_id, after: LogIndex(c) },
