@@ -214,6 +214,10 @@ fn save_keys(host: &Arc<dyn Host>, key: &EncryptionKey, keys: &Keys) -> Result<(
 
 fn save_keyring(fs: &Arc<dyn Fs>, keyring: &Keyring) -> Result<()> {
     let path = Path::new(KEYRING_FILE);
+    let is_changed = matches!(read_keyring(fs), Ok(Some(old)) if old.bytes() != keyring.bytes());
+    if is_changed && (is_backup(fs)? || is_cluster_backup(&list(fs, "")?)) {
+        crate::backup::unshare(fs, path)?;
+    }
     let mut mirror = match has_keyring(fs)?.then(|| MirrorFile::load(fs, path)) {
         Some(Ok((mirror, Some(_)))) => mirror,
         None | Some(Ok((_, None)) | Err(Error::Corrupt { .. })) => {

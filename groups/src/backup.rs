@@ -3,14 +3,17 @@
 //! finished before any capture.
 //!
 //! Guards: an attempt counts only if its leaders have each slot once, and each has captured within
-//! its pause, without a prepared transaction and while it led (law 27).
+//! its pause and while it led (law 27). A prepared transaction is in a backup only if an outside
+//! coordinator decides it, and then with all its parts.
 //! Leaves to the engine: the directory, and what a crash leaves in it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corering_engine::backup::{BackupStats, BackupTarget, ClusterBackup, ClusterBackupOptions, GroupCapture};
 use corering_engine::pending::pending;
+use corering_engine::prepared::PreparedInfo;
+use corering_engine::raft::{RaftGroup as _, Term};
 use corering_engine::runtime::{Executor, Host, ShardMain};
 use corering_engine::slots::SlotRange;
 use corering_engine::wire::Wire;
@@ -24,6 +27,8 @@ use crate::tasks::join_all;
 use crate::{CallError, GroupId, Groups, Leader, SlotMap};
 
 const ATTEMPTS_MAX: usize = 10;
+/// How often a backup starts again because a leader has changed while it was written.
+const RESTARTS_MAX: usize = 3;
 
 /// In failover timeouts: how long a capture waits for the order to write it.
 const CAPTURE_TIMEOUT: u64 = 10;
@@ -38,7 +43,8 @@ pub(crate) struct Barrier {
 enum BackupState {
     #[default]
     Idle,
-    Paused,
+    /// With the names of the prepared transactions that the capture must find.
+    Paused(Vec<Vec<u8>>),
     Captured {
         capture: Box<GroupCapture>,
         at_ns: u64,
@@ -50,7 +56,7 @@ enum BackupState {
 impl Leader {
     pub(crate) fn is_backing_up(&self) -> bool {
         match &self.barrier.state.lock().1 {
-            BackupState::Idle | BackupState::Paused | BackupState::Written(_) => false,
+            BackupState::Idle | BackupState::Paused(_) | BackupState::Written(_) => false,
             BackupState::Captured { .. } => true,
             BackupState::Writing(report) => !report.is_ready(),
         }
@@ -71,7 +77,7 @@ impl Leader {
             (_, BackupState::Writing(report)) if !report.is_ready() => {
                 return Err(CallError::Failed("another backup is being written".to_owned()));
             }
-            state => *state = (attempt, BackupState::Paused),
+            state => *state = (attempt, BackupState::Paused(Vec::new())),
         }
         Ok(())
     }
@@ -82,17 +88,57 @@ impl Leader {
         self.client.slots().ok_or(CallError::Unavailable)
     }
 
-    /// Returns whether the group is empty. The root group needs no pause.
-    pub(crate) async fn capture(&self, attempt: u64) -> CallResult<bool> {
-        if self.group.is_root() && self.barrier.state.lock().0 != attempt {
-            self.begin_backup(attempt)?;
+    pub(crate) async fn pause_beside_prepared(
+        &self,
+        attempt: u64,
+        failover_ns: u64,
+        executor: &dyn Executor,
+    ) -> CallResult<SlotRange> {
+        self.begin_backup(attempt)?;
+        self.reserve(attempt, failover_ns / 2, executor).await?;
+        self.client.slots().ok_or(CallError::Unavailable)
+    }
+
+    /// The root group needs no pause, so its part of an attempt begins with a later step.
+    fn begin_at_root(&self, attempt: u64) -> CallResult<()> {
+        if self.group.is_root() && self.barrier.state.lock().0 != attempt { self.begin_backup(attempt) } else { Ok(()) }
+    }
+
+    fn prepared_now(&self) -> Vec<PreparedInfo> {
+        let mut all = Vec::from_iter(self.client.intents().blocking().cloned());
+        all.sort_by(|one, other| one.name.cmp(&other.name));
+        all
+    }
+
+    pub(crate) fn list_prepared(&self, attempt: u64) -> CallResult<Vec<PreparedInfo>> {
+        self.begin_at_root(attempt)?;
+        match &mut *self.barrier.state.lock() {
+            (current, BackupState::Paused(names)) if *current == attempt => {
+                let all = self.prepared_now();
+                *names = all.iter().map(|prepared| prepared.name.clone()).collect();
+                Ok(all)
+            }
+            _ => Err(CallError::Unavailable),
         }
+    }
+
+    /// Returns whether the group is empty.
+    pub(crate) async fn capture(&self, attempt: u64) -> CallResult<bool> {
+        self.begin_at_root(attempt)?;
         let capture = Box::new(self.engine.capture_group().await?);
         self.client.let_in().await?;
         let is_empty = capture.is_empty;
         match &mut *self.barrier.state.lock() {
             (current, BackupState::Captured { .. }) if *current == attempt => Ok(is_empty),
-            (current, state @ BackupState::Paused)
+            (current, BackupState::Paused(names))
+                if *current == attempt
+                    && self.prepared_now().iter().map(|prepared| &prepared.name).ne(names.iter())
+                    && !planted(Canary::IgnorePrepared)
+                    && !planted(Canary::CaptureChangedPrepared) =>
+            {
+                Err(CallError::Conflict)
+            }
+            (current, state @ BackupState::Paused(_))
                 if *current == attempt
                     && (self.group.is_root() || self.is_held_by(attempt) || planted(Canary::CountLapsedPause)) =>
             {
@@ -106,13 +152,13 @@ impl Leader {
 
     /// Starts to write the capture. Returns its report once it is complete.
     pub(crate) fn write_backup(&self, attempt: u64, target: BackupTarget) -> CallResult<Option<BackupReport>> {
-        let lost = || CallError::Failed("its leader has changed, or another backup has started".to_owned());
+        let lost = |cause: &str| Err(CallError::Failed(cause.to_owned()));
         let (current, state) = &mut *self.barrier.state.lock();
         if *current != attempt {
-            return Err(lost());
+            return lost(if *current == 0 { "its leader has changed" } else { "another backup has started" });
         }
         *state = match std::mem::take(state) {
-            BackupState::Idle | BackupState::Paused => return Err(lost()),
+            BackupState::Idle | BackupState::Paused(_) => return lost("its capture has timed out"),
             BackupState::Captured { capture, .. } => {
                 BackupState::Writing(self.engine.back_up_group(*capture, target, self.group.dir_name()))
             }
@@ -149,14 +195,36 @@ impl Groups {
 
     /// Has each leader write its group into the directory. Any node may coordinate that.
     pub async fn back_up(&self, options: ClusterBackupOptions, executor: &dyn Executor) -> CallResult<BackupReport> {
-        let result = self.try_back_up(options, executor).await;
+        let mut restarts = 0..RESTARTS_MAX;
+        let result = loop {
+            let mut has_new_leader = false;
+            match self.try_back_up(options.clone(), &mut has_new_leader, executor).await {
+                Err(error) if has_new_leader && restarts.next().is_some() => {
+                    tracing::warn!(%error, "a group's leader has changed during the backup; starting again")
+                }
+                result => break result,
+            }
+        };
         self.record_backup(result.clone().ok());
         result
     }
 
-    async fn try_back_up(&self, options: ClusterBackupOptions, executor: &dyn Executor) -> CallResult<BackupReport> {
+    /// A split also ends an opening of a leader.
+    fn openings(&self) -> Vec<(Option<SlotRange>, Term)> {
+        let root = (None, self.root.raft.status().term);
+        self.view.lock().groups.values().map(|group| (Some(group.slots), group.term)).chain([root]).collect()
+    }
+
+    /// Each try has a new id, so the images of a failed one are never part of a backup.
+    async fn try_back_up(
+        &self,
+        options: ClusterBackupOptions,
+        has_new_leader: &mut bool,
+        executor: &dyn Executor,
+    ) -> CallResult<BackupReport> {
         let (cluster, is_per_node) = (self.config.cluster, options.is_per_node);
         let backup = self.on_worker(move |host| ClusterBackup::begin(host, cluster, options)).await?;
+        let openings = self.openings();
         let Captured { attempt, groups, is_empty } = self.capture_with_retry(executor).await?;
         let backup =
             if is_empty { self.on_worker(|_| backup.admit_empty_cluster().map(|()| backup)).await? } else { backup };
@@ -164,7 +232,8 @@ impl Groups {
         let write = |group: &GroupId| {
             self.call_until_done(executor, *group, Call::WriteBackup { attempt, target: target.clone() })
         };
-        let reports = join_all(groups.iter().map(write)).await.into_iter().collect::<CallResult<Vec<_>>>()?;
+        let reports = join_all(groups.iter().map(write)).await.into_iter().collect::<CallResult<Vec<_>>>();
+        let reports = reports.inspect_err(|_| *has_new_leader = self.openings() != openings)?;
         let backup = self.on_worker(|_| backup.complete().map(|()| backup)).await?;
         let mut removed = self.on_worker(move |host| backup.target.remove_earlier(host)).await;
         let by_node = BTreeMap::from_iter(groups.iter().filter_map(|group| Some((self.leader_of(*group)?.0, *group))));
@@ -189,8 +258,9 @@ impl Groups {
     }
 
     async fn capture_with_retry(&self, executor: &dyn Executor) -> CallResult<Captured> {
-        for _ in 1..ATTEMPTS_MAX {
-            match self.capture_all(executor).await {
+        // Nodes of an earlier build know only the plain pause, so the two alternate.
+        for number in 1..ATTEMPTS_MAX {
+            match self.capture_all(number.is_multiple_of(2), executor).await {
                 // Failed attempts hold clients back for about a tenth of the time.
                 Err((_, CallError::Unavailable | CallError::Conflict)) => {
                     executor.sleep(4 * self.config.raft.failover).await
@@ -198,15 +268,42 @@ impl Groups {
                 result => return result.map_err(|(group, error)| error.in_group(group)),
             }
         }
-        self.capture_all(executor).await.map_err(|(group, error)| match error {
-            CallError::Conflict => CallError::Failed(format!(
-                "group {group} has a prepared transaction: commit or roll back those that TX.PREPARED lists"
-            )),
+        self.capture_all(true, executor).await.map_err(|(group, error)| match error {
+            CallError::Conflict => {
+                CallError::Failed(format!("group {group} has transactions in doubt, or too many at once"))
+            }
             error => error.in_group(group),
         })
     }
 
-    async fn capture_all(&self, executor: &dyn Executor) -> std::result::Result<Captured, (GroupId, CallError)> {
+    /// Waits, while the groups are held, until each prepared part has its transaction's named record. The
+    /// others are being prepared or resolved.
+    async fn await_whole_transactions(
+        &self,
+        attempt: u64,
+        groups: &[GroupId],
+        executor: &dyn Executor,
+    ) -> std::result::Result<(), (GroupId, CallError)> {
+        let (groups, deadline_ns) = ([groups, &[GroupId::ROOT]].concat(), self.now_ns() + self.failover_ns() / 2);
+        loop {
+            let lists: Vec<Vec<PreparedInfo>> = self.call_each(executor, &groups, Call::ListPrepared(attempt)).await?;
+            let named = lists.iter().flatten().filter(|prepared| prepared.coordinator.is_empty());
+            let named = BTreeSet::from_iter(named.filter_map(|prepared| prepared.transaction));
+            let is_whole =
+                |it: &PreparedInfo| it.coordinator.is_empty() || it.transaction.is_some_and(|id| named.contains(&id));
+            match lists.iter().position(|list| !list.iter().all(is_whole)) {
+                None => return Ok(()),
+                Some(at) if self.now_ns() >= deadline_ns => return Err((groups[at], CallError::Conflict)),
+                Some(_) => executor.sleep(self.tick() / 8).await,
+            }
+        }
+    }
+
+    async fn capture_all(
+        &self,
+        allows_prepared: bool,
+        executor: &dyn Executor,
+    ) -> std::result::Result<Captured, (GroupId, CallError)> {
         let (attempt, view) = (self.root.host.random_u64().max(1), self.view());
         if let Some(down) = self.health(&view, &[]).iter().find(|health| health.leader.is_none()) {
             return Err((GroupId::of(down.slots), CallError::Unavailable));
@@ -214,9 +311,13 @@ impl Groups {
         let mut groups = Vec::from_iter(view.groups.into_keys());
         // Only to save memory: a capture keeps its memtables.
         let _ = self.call_each::<()>(executor, &groups, Call::Flush).await;
-        let paused: Vec<SlotRange> = self.call_each(executor, &groups, Call::Pause(attempt)).await?;
+        let pause = if allows_prepared { Call::PauseBesidePrepared(attempt) } else { Call::Pause(attempt) };
+        let paused: Vec<SlotRange> = self.call_each(executor, &groups, pause).await?;
         if !SlotRange::cover_all(paused.iter().copied()) {
             return Err((SlotMap::new(paused).gaps().next().map_or(GroupId(0), GroupId::of), CallError::Unavailable));
+        }
+        if allows_prepared {
+            self.await_whole_transactions(attempt, &groups, executor).await?;
         }
         let is_empty = !self.call_each::<bool>(executor, &groups, Call::Capture(attempt)).await?.contains(&false);
         // Last, so that it has the end of every session that a group has acted on.

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use corering_engine::raft::RaftGroup as _;
+use corering_engine::raft::{Member, RaftGroup as _, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::{SLOTS, SlotRange};
 
+use crate::canary::{Canary, planted};
 use crate::load::LoadMeter;
 use crate::placement::{Group, Layout, Move, Node, NodeState, groups_wanted};
 use crate::report::{Membership, Order, Policy};
@@ -36,7 +37,7 @@ pub(crate) struct Balancer {
     requested: Vec<SlotRange>,
     /// When a member of the root group was first seen.
     first_seen_ns: BTreeMap<NodeId, u64>,
-    /// Since when the first node has not heard the second, although this node hears both.
+    /// Since when the first node has not heard the second, although some node does.
     unheard_since_ns: BTreeMap<(NodeId, NodeId), u64>,
     load: LoadMeter,
 }
@@ -140,10 +141,25 @@ impl Groups {
     }
 
     fn note_unheard_nodes(&self, view: &View) {
-        let links = view.obstacles.iter().flat_map(|(node, (it, _))| it.unheard.iter().map(|other| (*node, *other)));
-        let links = links.filter(|(node, other)| self.is_reporting(view, *node) && self.is_reporting(view, *other));
         let since_ns = &mut self.balancer.lock().unheard_since_ns;
+        let links = view.unheard_links();
         *since_ns = links.map(|link| (link, since_ns.get(&link).copied().unwrap_or(self.now_ns()))).collect();
+    }
+
+    /// If the root group's leader is at a broken link: a voter that is at none. All nodes need its orders.
+    pub(crate) fn better_root_leader(&self) -> Option<ReplicaId> {
+        let broken = self.broken_links();
+        self.own_node().filter(|own| is_at(&broken, *own) && !planted(Canary::LeadAtBrokenLink))?;
+        let (status, view) = (self.root.raft.status(), self.view());
+        let unready = self.root.unready(&status);
+        let may_lead = |member: &&Member| {
+            member.is_voter
+                && !is_at(&broken, member.node)
+                && self.env.may_hold_data(member)
+                && self.is_reporting(&view, member.node)
+                && unready.iter().all(|(id, _)| *id != member.id)
+        };
+        status.members.iter().find(may_lead).map(|member| member.id)
     }
 
     /// The next steps, after the orders in force. Repairs come first, then splits, moves and leaders.
@@ -265,9 +281,13 @@ impl Groups {
     }
 }
 
+fn is_at(links: &[(NodeId, NodeId)], node: NodeId) -> bool {
+    links.iter().any(|(one, other)| node == *one || node == *other)
+}
+
 /// A group whose leader is at a broken link, and a voter that is at none.
 fn reachable_leader(view: &View, layout: &Layout, broken: &[(NodeId, NodeId)]) -> Option<(GroupId, NodeId)> {
-    let is_affected = |node: NodeId| broken.iter().any(|(one, other)| node == *one || node == *other);
+    let is_affected = |node: NodeId| is_at(broken, node);
     view.groups.iter().filter(|(_, group)| group.leader.is_some_and(is_affected)).find_map(|(id, group)| {
         let Membership { voters, unready, .. } = &group.members;
         let may_lead = |node: &&NodeId| {

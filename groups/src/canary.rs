@@ -24,6 +24,10 @@ pub enum Canary {
     ForgetDecisionEarly,
     /// Law 25: a transaction that only reads does not check its reads.
     SkipValidation,
+    /// Law 27: a capture counts although a prepared transaction was resolved since the groups were compared.
+    CaptureChangedPrepared,
+    /// The root group's leader stays although it cannot reach a running node.
+    LeadAtBrokenLink,
     /// Law 27: the simulated client takes the snapshots of the groups while they serve.
     #[cfg(test)]
     SnapshotWithoutPause,

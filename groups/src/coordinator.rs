@@ -29,7 +29,7 @@ use crate::run_ahead::{AHEAD_BYTES, RanAhead};
 use crate::tasks::{join_all, run_each, timeout};
 use crate::{CallError, CallResult, GroupId, Groups, Leader};
 
-const PREFIX: &[u8] = b"decision/";
+const PREFIX: &[u8] = corering_engine::prepared::DECISION_PREFIX;
 /// A command and its reply must each fit into a frame.
 const PAYLOAD_LEN_MAX: usize = FRAME_LEN_MAX - 2 * AHEAD_BYTES;
 /// While commits keep coming, at least this many decisions are deleted together.

@@ -53,10 +53,14 @@ impl Groups {
     /// Covers all slots, in order. The `unreachable` nodes count as silent at once.
     pub fn health(&self, view: &View, unreachable: &[NodeId]) -> Vec<GroupHealth> {
         let is_up = |node| self.is_reporting(view, node) && !unreachable.contains(&node);
-        if self.is_grown() { assess_all(view, self.policy(view).replicas, &is_up) } else { Vec::new() }
+        if self.is_grown() {
+            assess_all(view, self.policy(view).replicas, &is_up, &self.broken_links())
+        } else {
+            Vec::new()
+        }
     }
 
-    /// The nodes whose replicas refuse writes for lack of space, or are about to.
+    /// The nodes whose replicas lack the space to vote or to accept writes, or are about to.
     pub fn full_nodes(&self, view: &View) -> Vec<NodeId> {
         let needed = |replicas: usize| replicas as u64 * SPARE_SEGMENTS_MIN * self.config.raft.segment_bytes;
         let full = view.nodes.iter().filter(|(_, (report, _))| report.spare_bytes < needed(report.replicas.len()));
@@ -64,8 +68,10 @@ impl Groups {
     }
 }
 
-fn assess_all(view: &View, replicas: usize, is_up: &dyn Fn(NodeId) -> bool) -> Vec<GroupHealth> {
-    let mut all = Vec::from_iter(view.groups.values().map(|group| assess(view, group, replicas, is_up)));
+type Link = (NodeId, NodeId);
+
+fn assess_all(view: &View, replicas: usize, is_up: &dyn Fn(NodeId) -> bool, broken: &[Link]) -> Vec<GroupHealth> {
+    let mut all = Vec::from_iter(view.groups.values().map(|group| assess(view, group, replicas, is_up, broken)));
     all.extend(view.slot_map().gaps().map(|slots| {
         let problems = vec!["no running node reports a replica".to_owned()];
         GroupHealth { slots, leader: None, spare_voters: 0, is_under_replicated: true, problems }
@@ -74,13 +80,24 @@ fn assess_all(view: &View, replicas: usize, is_up: &dyn Fn(NodeId) -> bool) -> V
     all
 }
 
-fn assess(view: &View, group: &GroupView, replicas: usize, is_up: &dyn Fn(NodeId) -> bool) -> GroupHealth {
+fn assess(
+    view: &View,
+    group: &GroupView,
+    replicas: usize,
+    is_up: &dyn Fn(NodeId) -> bool,
+    broken: &[Link],
+) -> GroupHealth {
     let (id, voters) = (GroupId::of(group.slots), &group.members.voters);
     let problem = |node: &NodeId| match *node {
         node if !is_up(node) => Some(format!("node {node} is silent")),
         node if view.replica(node, id).is_none() => Some(format!("node {node} runs no replica")),
         node if group.members.unready.contains(&node) => Some(format!("the replica on node {node} is not ready")),
-        _ => None,
+        // A quorum has at most one end of a broken link.
+        node => broken.iter().find_map(|(one, other)| {
+            let peer = *one.min(other);
+            (node == *one.max(other) && voters.contains(&peer))
+                .then(|| format!("the link of nodes {peer} and {node} is broken"))
+        }),
     };
     let mut problems = Vec::from_iter(voters.iter().filter_map(problem));
     let working = voters.len() - problems.len();
@@ -128,7 +145,7 @@ mod tests {
                 };
                 view.record(NodeId(node), NodeReport { replicas: vec![replica], ..NodeReport::default() }, 0);
             }
-            let [known, gap] = &assess_all(&view, 3, &|node| node.0 < up)[..] else { panic!() };
+            let [known, gap] = &assess_all(&view, 3, &|node| node.0 < up, &[])[..] else { panic!() };
             assert_eq!((known.problems.concat().as_str(), known.spare_voters), (problem, problem.is_empty().into()));
             assert_eq!((known.is_under_replicated, gap.slots, gap.leader), (!problem.is_empty(), unknown, None));
         }

@@ -137,7 +137,9 @@ impl Groups {
         });
         let orders = async {
             let resignation = if leader.group.is_root() {
-                or(self.await_growth(leader, &**executor), self.serve_snapshot_requests(leader, &**executor)).await
+                let resignation =
+                    or(self.await_growth(leader, &**executor), self.await_broken_link(leader, &**executor));
+                or(resignation, self.serve_snapshot_requests(leader, &**executor)).await
             } else {
                 self.follow_orders(leader, &**executor).await
             };
@@ -219,6 +221,19 @@ impl Groups {
         }
     }
 
+    async fn await_broken_link(&self, leader: &Leader, executor: &dyn Executor) -> Resignation {
+        if leader.client.slots().is_none() {
+            return std::future::pending().await;
+        }
+        loop {
+            executor.sleep(self.until_tick()).await;
+            if let Some(successor) = self.better_root_leader() {
+                tracing::warn!("transferring the root group's leadership, because a link of this node is broken");
+                return Resignation::Transfer(Some(successor));
+            }
+        }
+    }
+
     fn order_for(&self, group: GroupId) -> Option<Order> {
         self.orders().into_iter().find(|order| order.group() == group)
     }
@@ -290,6 +305,10 @@ impl Groups {
             Call::Sessions { wanted, guests } => encoded(guests::look_up(&leader.client, &wanted, &guests).await),
             Call::Flush => encoded(leader.client.flush_memtables().await.map_err(CallError::from)),
             Call::Pause(attempt) => encoded(leader.pause(attempt, self.failover_ns(), &**executor).await),
+            Call::PauseBesidePrepared(attempt) => {
+                encoded(leader.pause_beside_prepared(attempt, self.failover_ns(), &**executor).await)
+            }
+            Call::ListPrepared(attempt) => encoded(leader.list_prepared(attempt)),
             Call::Txn { id, step } => self.participate(leader, drafts, id, step, &**executor).await,
             Call::RunAhead { id, token, commands } => {
                 Ok(self.run_ahead(leader, drafts, (id, token), commands, &**executor).await.to_wire())

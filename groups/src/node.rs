@@ -12,7 +12,6 @@ use arc_swap::{ArcSwap, Guard};
 use corering_engine::backup::BackupStats;
 use corering_engine::event::Event;
 use corering_engine::raft::{Member, RaftGroup as _, RaftOptions, ReplicaId, Term};
-use corering_engine::replication::format::health::HealthReport;
 use corering_engine::replication::until_next_period;
 use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_engine::runtime::{Clock, Executor, Host, LocalFuture, ShardMain};
@@ -231,21 +230,12 @@ impl Groups {
     pub fn on_frame(&self, received: &ReceivedFrame) {
         let from = received.from;
         match Frame::decode(&received.frame) {
-            None => self.root.on_frame(self.without_space_limit(received).as_ref().unwrap_or(received)),
+            None => self.root.on_frame(received),
             Some(Frame::Message(message)) => self.on_message(from, message),
             Some(Frame::OfGroup(group, frame)) => {
                 self.replica(group).inspect(|replica| replica.on_frame(&ReceivedFrame { from, frame: frame.into() }));
             }
         }
-    }
-
-    /// Every node is a member of the root group, whose writes stop at the fullest member's disk. Once
-    /// the cluster has grown, that applies only to voters: returns a learner's report without its limit.
-    fn without_space_limit(&self, received: &ReceivedFrame) -> Option<ReceivedFrame> {
-        let report = HealthReport::decode(&received.frame).filter(|_| self.is_grown())?;
-        let is_voter = self.root.raft.status().members.iter().any(|it| it.id == report.from && it.is_voter);
-        let frame = (!is_voter).then(|| HealthReport { headroom: u64::MAX, ..report }.encode())?;
-        Some(ReceivedFrame { from: received.from, frame: frame[..].into() })
     }
 
     fn on_message(&self, from: NodeId, message: Message) {
@@ -322,7 +312,9 @@ impl Groups {
                 ..sent
             };
             let obstacles = self.own_obstacles(&members);
-            if obstacles != sent_obstacles || obstacles != Obstacles::default() && self.now_ns() >= due_ns {
+            // An empty list tells a node that misses another that this one hears it.
+            let is_of_interest = obstacles != Obstacles::default() || self.view.lock().is_any_node_unheard();
+            if obstacles != sent_obstacles || is_of_interest && self.now_ns() >= due_ns {
                 members.iter().for_each(|member| self.send(member.node, Message::Obstacles(obstacles.clone())));
                 sent_obstacles = obstacles;
             }

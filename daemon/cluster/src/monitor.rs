@@ -22,6 +22,7 @@ const TICK: Duration = Duration::from_millis(100);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The log suppresses a warning that differs only in its numbers from one of the last ten seconds.
 const WARNING_GAP: Duration = Duration::from_secs(11);
+const SLOW_VOTERS: &str = "all nodes respond, so elections may be timing out: look for overloaded machines or slow disks, or raise the setting failover";
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ProblemKind {
@@ -220,7 +221,8 @@ impl ClusterMonitor {
             let (since, was_logged) = before.remove(&id).unwrap_or((Instant::now(), false));
             let is_due = since.elapsed() > 5 * self.node.failover;
             if is_due && !was_logged {
-                tracing::warn!(causes = %group.problems.join("; "), "group {id} has no leader");
+                let causes = if group.problems.is_empty() { SLOW_VOTERS.to_owned() } else { group.problems.join("; ") };
+                tracing::warn!(%causes, "group {id} has no leader");
             }
             self.leaderless_groups.insert(id, (since, is_due));
         }
@@ -236,6 +238,7 @@ impl ClusterMonitor {
             if since.elapsed() > (2 * self.node.failover).max(2 * CHECK_INTERVAL) && !std::mem::replace(is_logged, true)
             {
                 let causes: String = problems(&self.node, status).values().map(|text| format!("; {text}")).collect();
+                let causes = if causes.is_empty() { format!("; {SLOW_VOTERS}") } else { causes };
                 tracing::warn!("the cluster has no leader: {}{causes}", members::describe_quorum(status));
             }
             return;

@@ -212,6 +212,12 @@ fn backup_offline(
     result
 }
 
+/// The restore is complete, so a failure to look is not reported.
+fn has_prepared(dir: &Path, encryption_key: Option<EncryptionKey>) -> bool {
+    let options = Options { read_only: true, create_if_missing: false, encryption_key, ..Options::default() };
+    Engine::open(dir, options).is_ok_and(|engine| engine.client().has_intents())
+}
+
 pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
     let (backup_dir, dir) = (path(matches, "image"), path(matches, "dir"));
     let log = matches.get_one::<PathBuf>("log");
@@ -247,6 +253,11 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
             "{} key ranges were lost with damaged blocks before the backup was taken; `corering check` lists them",
             report.lost_ranges
         ));
+    }
+    if position.is_none() && has_prepared(&dir, key) {
+        warn(
+            "the database has prepared transactions, which hold their keys until they are decided; TX.PREPARED lists them",
+        );
     }
     if matches.get_flag("json") {
         let report = json!({

@@ -173,3 +173,30 @@ fn a_backup_is_restored_onto_disks_that_are_each_too_small_for_it() {
     await_status(&new, "has too little free space");
     expect(&mut Client::connect(new.port(1)), "DBSIZE => 1300\nSTRLEN key:7 => 100000");
 }
+
+#[test]
+fn prepared_transactions_come_back_in_one_database_and_in_a_cluster() {
+    let old = first_node(&["--groups-per-node", "4"], &[], |_| ());
+    grow(&old);
+    let mut client = Client::connect(old.port(0));
+    client.ok("MSET a 0 b 0 c 0 d 0");
+    for (name, [one, other]) in [("first", ["a", "b"]), ("second", ["c", "d"])] {
+        let id = client.text("TX.BEGIN");
+        let steps = format!("TX.SET {id} {one} 1 => OK\nTX.DEL {id} {other} => 1\nTX.CALL {id} MQ.SEND {name} x => OK");
+        expect(&mut client, &format!("{steps}\nTX.PREPARE {id} {name} => OK"));
+    }
+    let (backup, mut new) = (back_up(&old, "backup"), new_cluster(&[]));
+    tool(0, &["check"], &[&backup]);
+    let alone = backup.with_file_name("alone");
+    assert!(tool(0, &["restore"], &[&backup, &alone]).contains("TX.PREPARED"));
+    restore(&backup, "1/1", &new.dir(0), &[]);
+    new.start(0, &[]);
+    new.invitation("start");
+    admin(&new, &["balance"]);
+    let server = crate::common::Server::start_in(&alone, &[]);
+    for mut client in [server.client(), Client::connect(new.port(0))] {
+        assert_eq!(client.cmd("TX.PREPARED").as_array().unwrap().len(), 2);
+        client.integer("TX.COMMITPREPARED first");
+        expect(&mut client, "TX.ROLLBACKPREPARED second => 1\nMGET a b c d => 1 Null 0 0\nMQ.LIST => first");
+    }
+}

@@ -172,11 +172,12 @@ impl Gap {
 
 /// The error of whatever needs all the keys from `first` to `last`, which a table has lost.
 pub fn lost_keys_error(table: &Path, first: &[u8], last: &[u8]) -> Error {
+    Error::corrupt(table, 0, describe_lost_keys(first, last) + "; write or delete them, then compact")
+}
+
+pub fn describe_lost_keys(first: &[u8], last: &[u8]) -> String {
     let [first, last] = [first, last].map(|key| key[..key.len().min(SHOWN_KEY_LEN)].escape_ascii());
-    let what = format!(
-        "keys from \"{first}\" to \"{last}\" were lost with a damaged block; write or delete them, then compact"
-    );
-    Error::corrupt(table, 0, what)
+    format!("keys from \"{first}\" to \"{last}\" were lost with a damaged block")
 }
 
 fn successor((keyspace, mut key): (Keyspace, Vec<u8>)) -> (Keyspace, Vec<u8>) {

@@ -16,7 +16,7 @@ use corering_format::manifest::{ForeignWriter, KeyBound, Manifest, TableMeta};
 use corering_format::mirror_file::MirrorFile;
 use corering_lsm::compaction::{Retention, RunOutput, RunTarget, TABLE_BYTES, WriteExtent, write_run};
 use corering_lsm::file::{Table, TableIdentity};
-use corering_lsm::gap::{gap_runs, write_gaps};
+use corering_lsm::gap::{describe_lost_keys, gap_runs, write_gaps};
 use corering_lsm::source::Source;
 use corering_lsm::table_set::{Run, open_table};
 use corering_runtime::{Fs, OpenMode};
@@ -108,18 +108,16 @@ pub(super) async fn write_backup(
     }
     let lost = lost_ranges(&backup);
     if let Some(LostRange { first: (_, first), last: (_, last) }) = lost.first().filter(|_| !skips_damage) {
-        let (first, last) = (first.escape_ascii(), last.escape_ascii());
         let what = format!(
-            "keys from \"{first}\" to \"{last}\" were lost with a damaged block, and an earlier backup may still have \
-             them; skip-damaged-blocks allows a backup without them"
+            "{}, and an earlier backup may still have them; skip-damaged-blocks allows a backup without them",
+            describe_lost_keys(first, last)
         );
         return Err(Error::corrupt(source.root(), 0, what));
     }
     store.publish(&backup)?;
     store.remove_unlisted_tables(&backup)?;
     for LostRange { first: (_, first), last: (_, last) } in &lost {
-        let (first, last) = (first.escape_ascii(), last.escape_ascii());
-        tracing::warn!("the backup lacks keys from \"{first}\" to \"{last}\", which were lost with a damaged block");
+        tracing::warn!("{}, so the backup lacks them", describe_lost_keys(first, last));
     }
     let (tables, bytes) = (backup.tables().count() as u64, backup.tables().map(|table| table.meta.bytes).sum());
     Ok(Backup { report: BackupReport { tables, bytes, lost_ranges: lost.len() as u64, ..writer.report }, lost })

@@ -9,12 +9,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_base::error::Result;
-use corering_base::ids::{Keyspace, Lsn, ShardId};
+use corering_base::ids::{Expiry, Keyspace, Kind, Lsn, ShardId};
 use corering_base::layout::ShardPaths;
 use corering_base::now::Now;
 use corering_base::options::Compression;
 use corering_base::ring::Ring;
 use corering_base::slots::slot_of;
+use corering_format::block::Op;
 use corering_format::manifest::Manifest;
 use corering_format::placement::{is_stored_on, slot_key};
 use corering_format::superblock::Superblock;
@@ -23,12 +24,15 @@ use corering_lsm::file::TableIdentity;
 use corering_lsm::gap::{Gap, gap_runs, write_gaps};
 use corering_lsm::source::Source;
 use corering_lsm::table_set::{Run, open_table};
+use corering_lsm::{KeyOrder, MemWriter, NewVersion};
 use corering_runtime::{Executor, Fs, Host};
 
 use super::groups::{GroupBackup, last_issued, read_groups};
+use super::prepared_parts::PreparedParts;
 use super::restore::{begin_restore, finish_restore, restored_env};
 use super::{RestoreReport, TableCopier, backup_table_path, open_backup_table, restored_superblock};
 use crate::encryption::copy_keyring;
+use crate::prepared::record::PREPARED;
 use crate::shard::recover::{ShardEnv, create_shard};
 
 pub(super) async fn restore(
@@ -70,6 +74,11 @@ pub(crate) async fn merge_groups(
     };
     let (_lock, env) = (begin_restore(&fs)?, restored_env(&**host, &superblock));
     copy_keyring(source, &fs)?;
+    let mut parts = PreparedParts::default();
+    for (group, shard) in groups.iter().flat_map(|group| (0..superblock.shards).map(move |at| (group, ShardId(at)))) {
+        parts.collect(&open_runs(source, group, shard)?)?;
+    }
+    let prepared = parts.join()?;
     let (mut manifests, mut next_file) = (Vec::new(), 1);
     for shard in (0..superblock.shards).map(ShardId) {
         create_shard(&env, shard)?;
@@ -88,6 +97,7 @@ pub(crate) async fn merge_groups(
         for group in groups {
             copy_own_keys(copier, source, group, &env, &mut manifest, &mut merged).await?;
         }
+        add_prepared(copier, &prepared, &env, &mut manifest).await?;
         add_gaps(copier, &merged.gaps[earlier_gaps..], &env, &mut manifest).await?;
         next_file = manifest.next_file;
         manifests.push(manifest);
@@ -113,6 +123,14 @@ async fn add_gaps(copier: &TableCopier, gaps: &[Gap], env: &ShardEnv, manifest: 
     Ok(())
 }
 
+fn open_runs(source: &Arc<dyn Fs>, group: &GroupBackup, shard: ShardId) -> Result<Vec<Source>> {
+    let part = &group.image.shards[shard.index()];
+    let mut tables =
+        part.tables().map(|table| open_backup_table(source, &table, &group.dir.join(backup_table_path(&table))));
+    let open = |run: &Vec<_>| Ok(Source::Run(Run::new(tables.by_ref().take(run.len()).collect::<Result<_>>()?)));
+    part.manifest.runs.iter().map(open).collect()
+}
+
 /// Adds a run with the group's live keys of one shard. Keys without a slot come from the root group.
 async fn copy_own_keys(
     copier: &TableCopier,
@@ -123,20 +141,48 @@ async fn copy_own_keys(
     merged: &mut Merged,
 ) -> Result<()> {
     let (shard, ring) = (manifest.shard, Ring::new(env.shards, env.vnodes));
-    let part = &group.image.shards[shard.index()];
-    let mut tables =
-        part.tables().map(|table| open_backup_table(source, &table, &group.dir.join(backup_table_path(&table))));
-    let mut sources = Vec::new();
-    for run in &part.manifest.runs {
-        sources.push(Source::Run(Run::new(tables.by_ref().take(run.len()).collect::<Result<_>>()?)));
-    }
     let is_own = |keyspace: Keyspace, key: &[u8]| {
         merged.keyspaces.borrow_mut().insert(keyspace);
-        is_stored_on(&ring, shard, keyspace, key)
+        keyspace != PREPARED
+            && is_stored_on(&ring, shard, keyspace, key)
             && slot_key(keyspace, key).map_or(group.slots.is_empty(), |key| group.slots.contains(slot_of(key)))
     };
     // Each group's set-backs of the clock refer to its own commit numbers, so they are applied here.
     let now = Now { unix_ms: group.image.wall_ms, set_backs: group.image.superblock.set_backs };
+    let retention = Retention { snapshots: &[], bottommost: true, now, filter: Some(&is_own) };
+    let gaps = add_run(copier, &open_runs(source, group, shard)?, &retention, env, manifest).await?;
+    merged.gaps.extend(gaps);
+    Ok(())
+}
+
+/// Adds a run with the shard's records of prepared transactions.
+async fn add_prepared(
+    copier: &TableCopier,
+    records: &[(Vec<u8>, Vec<u8>)],
+    env: &ShardEnv,
+    manifest: &mut Manifest,
+) -> Result<()> {
+    let (ring, mut memory) = (Ring::new(env.shards, env.vnodes), MemWriter::new(KeyOrder::Maintained, env.hash_seed));
+    for (name, value) in records.iter().filter(|(name, _)| is_stored_on(&ring, manifest.shard, PREPARED, name)) {
+        let op = Op::Put { value, kind: Kind::BYTES, expiry: Expiry::NEVER };
+        memory.insert(PREPARED, name, NewVersion { ts: manifest.max_ts, op });
+    }
+    if memory.table().is_empty() {
+        return Ok(());
+    }
+    let retention = Retention { snapshots: &[], bottommost: true, now: Now::default(), filter: None };
+    add_run(copier, &[Source::Memtable(memory.seal())], &retention, env, manifest).await.map(drop)
+}
+
+/// Returns the keys of damaged blocks.
+async fn add_run(
+    copier: &TableCopier,
+    sources: &[Source],
+    retention: &Retention<'_>,
+    env: &ShardEnv,
+    manifest: &mut Manifest,
+) -> Result<Vec<Gap>> {
+    let shard = manifest.shard;
     let dir = ShardPaths::of(shard).tables;
     let target = RunTarget {
         executor: Rc::clone(&copier.executor),
@@ -154,13 +200,10 @@ async fn copy_own_keys(
         progress: None,
         extent: WriteExtent::Full,
     };
-    let written =
-        write_run(&sources, target, &Retention { snapshots: &[], bottommost: true, now, filter: Some(&is_own) })
-            .await?;
-    merged.gaps.extend(written.gaps);
+    let written = write_run(sources, target, retention).await?;
     for table in &written.tables {
         copier.check(&open_table(&*env.fs, &dir, env.db_id, shard, table)?).await?;
     }
     manifest.runs.extend(Some(written.tables).filter(|run| !run.is_empty()));
-    Ok(())
+    Ok(written.gaps)
 }

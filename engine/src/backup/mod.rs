@@ -15,6 +15,7 @@ mod create;
 mod emptiness;
 mod groups;
 mod merge;
+mod prepared_parts;
 mod replicas;
 mod restore;
 mod snapshot_source;
@@ -39,7 +40,7 @@ pub(crate) use snapshot_source::SnapshotSource;
 pub(crate) use snapshot_target::{SnapshotTarget, SuspendedTarget};
 pub use stats::{ArchiveGap, ArchiveStats, BackupStats};
 pub use store::check_destination;
-pub(crate) use store::{BACKUP_ROOT_FILE, backup_table_path, is_backup, list, lock, read_backup_root};
+pub(crate) use store::{BACKUP_ROOT_FILE, backup_table_path, is_backup, list, lock, read_backup_root, unshare};
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace};

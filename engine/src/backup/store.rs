@@ -167,6 +167,28 @@ pub fn has_data(fs: &Arc<dyn Fs>) -> Result<bool> {
     Ok(is_backup(fs)? && !list(fs, TABLES)?.is_empty() && !read_backup_root(fs).is_ok_and(is_empty))
 }
 
+/// Replaces a file of a backup by a copy of itself, so that it can be written in place. Earlier
+/// generations of the backup may be hard links.
+pub fn unshare(fs: &Arc<dyn Fs>, path: &Path) -> Result<()> {
+    let (dir, copy) = (Path::new(UNFINISHED), Path::new(UNFINISHED).join(path));
+    let replace = || {
+        let is_new_dir = !fs.exists(dir)?;
+        if is_new_dir {
+            fs.create_dir(dir)?;
+        } else if fs.exists(&copy)? {
+            fs.remove_file(&copy)?;
+        }
+        let (old, new) = (fs.open(path, OpenMode::Read)?, fs.open(&copy, OpenMode::CreateNew)?);
+        let mut bytes = vec![0; old.size()? as usize];
+        old.read_all_blocking(0, &mut bytes)?;
+        new.write_durable_blocking(0, &bytes)?;
+        fs.rename(&copy, path)?;
+        fs.sync_dir(Path::new(""))?;
+        if is_new_dir { fs.remove_dir(dir) } else { fs.sync_dir(dir) }
+    };
+    replace().map_err(|error| Error::io("replace", fs.root().join(path), error))
+}
+
 /// Lists a backup destination. Fails if it holds anything but a backup.
 pub fn list_destination(fs: &Arc<dyn Fs>, is_allowed: fn(&str) -> bool) -> Result<Vec<String>> {
     let names = list(fs, "")?;

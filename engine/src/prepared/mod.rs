@@ -25,6 +25,10 @@ pub const PREPARED_MAX: usize = 1024;
 /// For this long after a resolve, a repeated one gets the same result, and the name cannot be used.
 pub const OUTCOME_TTL_MS: u64 = 10 * 60 * 1000;
 
+/// Starts the key under which a group stores its decision on a transaction over groups.
+#[doc(hidden)]
+pub const DECISION_PREFIX: &[u8] = b"decision/";
+
 const HELD: &str = "a prepared transaction holds a key that this call uses";
 /// The error of a call that meets an intent, outside a snapshot or transaction.
 pub const INTENT_CONFLICT: Error = Error::Busy { queue: HELD, limit: 0 };

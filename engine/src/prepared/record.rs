@@ -82,6 +82,20 @@ impl<'a> Record<'a> {
         out
     }
 
+    /// Adds the part that another group has of the same transaction.
+    pub(crate) fn absorb(&mut self, part: Record<'a>) {
+        let Record { info, locks, reads, read_ranges, ranges_expire, postponed, deleted_ranges, writes } = part;
+        self.info.writes += info.writes;
+        self.locks.extend(locks);
+        self.reads.extend(reads);
+        self.read_ranges.extend(read_ranges);
+        let expiries = [self.ranges_expire, ranges_expire].into_iter().filter_map(Expiry::unix_ms);
+        self.ranges_expire = expiries.min().map_or(Expiry::NEVER, Expiry::at_ms);
+        self.postponed.extend(postponed);
+        self.deleted_ranges.extend(deleted_ranges);
+        self.writes.extend(writes);
+    }
+
     pub fn parse(bytes: &'a [u8]) -> Result<Record<'a>> {
         bytes.strip_prefix(&VERSION.to_le_bytes()).and_then(Record::from_wire).ok_or_else(malformed)
     }

@@ -2,8 +2,10 @@
 
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use corering_engine::backup::restore_on;
+use corering_engine::prepared::Decision;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::{Fs, OpenMode};
 use corering_engine::{Client, Engine, Options, Result};
@@ -11,7 +13,8 @@ use corering_simulator::Link;
 
 use super::cluster::{Cluster, FAILOVER, KEYS, key_in, with_cluster};
 use super::drafts::transact;
-use super::{Bug, Canary, finds, for_each_seed};
+use super::{Bug, Canary, finds, for_each_seed, outside};
+use crate::GroupId;
 use crate::frames::{Call, Frame, Message};
 
 const FIRST: NodeId = NodeId(0);
@@ -51,12 +54,14 @@ pub fn gather_from(cluster: &Cluster, dir: &str) {
 }
 
 pub fn restore<T: 'static>(cluster: &Rc<Cluster>, read: impl FnOnce(&Client) -> T + 'static) -> Result<T> {
-    restore_from(cluster, "backup".to_owned(), read)
+    restore_from(cluster, "backup".to_owned(), Decision::Commit, read)
 }
 
+/// `decision` applies to the prepared transactions of the backup.
 pub fn restore_from<T: 'static>(
     cluster: &Rc<Cluster>,
     dir: String,
+    decision: Decision,
     read: impl FnOnce(&Client) -> T + 'static,
 ) -> Result<T> {
     let (sim, target) = (cluster.world.machine(FIRST), format!("restored-{dir}"));
@@ -65,7 +70,11 @@ pub fn restore_from<T: 'static>(
         host.fs_at(target.as_ref())?;
         restore_on(&executor, &host.fs_at(dir.as_ref())?, None, &host, &Default::default()).await?;
         let engine = Engine::open_on(host, Options { segment_bytes: 64 << 10, ..Options::default() }).await?;
-        let found = read(&engine.client());
+        let client = engine.client();
+        for prepared in client.prepared().await? {
+            client.resolve(prepared.name, decision, |_| Ok(())).await?;
+        }
+        let found = read(&client);
         engine.close_async().await.map(|()| found)
     });
     cluster.block_on(async move |_| restored.await)
@@ -164,4 +173,69 @@ fn the_pause_of_a_snapshot_holds_every_group_and_counts_only_if_it_lasted() {
             }
         },
     );
+}
+
+#[test]
+fn a_backup_starts_again_when_a_leader_changes_before_it_is_written() {
+    let run = |cluster: &Rc<Cluster>| {
+        cluster.split_into(2);
+        cluster.settle();
+        cluster.block_on(async |cluster| cluster.put(b"key", b"value").await);
+        let root = cluster.root_leader().unwrap().own_node().unwrap();
+        let (_, leader) = cluster.leaders().into_iter().find(|(node, _)| *node != root).unwrap();
+        let (group, resigning) = (leader.group, Rc::new(std::cell::Cell::new(Some(leader))));
+        let unused = Rc::clone(&resigning);
+        *cluster.drops.borrow_mut() = Box::new(move |frame| {
+            matches!(frame, Some(Frame::Message(Message::Call { group: to, call: Call::WriteBackup { .. }, .. })) if *to == group)
+                && resigning.take().map(|leader| leader.maintenance.must_resign.store(true, Relaxed)).is_some()
+        });
+        back_up(cluster);
+        assert!(unused.take().is_none());
+        gather(cluster);
+        assert!(restore(cluster, |client| client.get(KEYS, b"key").unwrap().is_some()).unwrap());
+    };
+    for_each_seed(0..2, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), run));
+}
+
+/// Odd seeds have the root group coordinate. From seed 2 on, the transaction is committed between the
+/// captures of two groups.
+fn back_up_beside_prepared(seed: u64) {
+    let run = |cluster: &Rc<Cluster>| {
+        cluster.split_into(4);
+        cluster.settle();
+        let keys = Vec::from_iter(cluster.view().groups.values().map(|group| key_in(group.slots, "key", 0)));
+        let root = cluster.root_leader().unwrap().own_node().unwrap();
+        let own =
+            cluster.leaders().into_iter().find(|(node, it)| *node == root && !it.group.is_root()).unwrap().1.group;
+        let home = if seed % 2 == 1 { GroupId::ROOT } else { own };
+        let steps = keys.iter().map(|key| (key.clone(), vec![1])).collect();
+        cluster.block_on(async move |cluster| outside::prepare(&cluster, home, b"name".to_vec(), steps).await).unwrap();
+        let this = std::cell::Cell::new((seed >= 2).then(|| Rc::clone(cluster)));
+        *cluster.drops.borrow_mut() = Box::new(move |frame| {
+            let Some(Frame::Message(message @ Message::Call { group, call: Call::Capture(_), .. })) = frame else {
+                return false;
+            };
+            let (Some(cluster), group, message) = (this.take(), *group, message.clone()) else { return false };
+            cluster.spawn(async move |cluster| {
+                outside::resolve(&cluster, home, b"name".to_vec(), Decision::Commit).await;
+                cluster.executor.sleep(FAILOVER / 10).await;
+                let root = cluster.root_leader().unwrap();
+                root.send(root.leader_of(group).unwrap().0, message);
+            });
+            true
+        });
+        back_up(cluster);
+        gather(cluster);
+        let count = move |client: &Client| keys.iter().filter(|key| client.get(KEYS, key).unwrap().is_some()).count();
+        // A backup from after the commit has nothing left to roll back.
+        let decision = if seed >= 2 { Decision::Rollback } else { Decision::Commit };
+        assert_eq!(restore_from(cluster, "backup".to_owned(), decision, count).expect("torn"), 4, "torn");
+    };
+    with_cluster(seed, 3, Link::RELIABLE, |_| (), run);
+}
+
+#[test]
+fn a_backup_has_all_parts_of_a_prepared_transaction() {
+    for_each_seed(0..4, back_up_beside_prepared);
+    finds(Bug::Own(Canary::CaptureChangedPrepared), "torn", 0..4, back_up_beside_prepared);
 }

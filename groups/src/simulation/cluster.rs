@@ -292,7 +292,7 @@ impl Cluster {
         }
     }
 
-    fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let balancer = self.root_leader().map(|node| (node.orders(), node.plan(&node.view(), &[])));
         let mut text = format!("orders and plan: {balancer:?}\n");
         for (id, node) in self.nodes.borrow().iter() {

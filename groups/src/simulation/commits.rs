@@ -112,7 +112,7 @@ fn back_up_in_doubt(seed: u64) {
         backup::back_up(cluster);
         backup::gather(cluster);
         assert_eq!(
-            backup::restore(cluster, |client| PAIR.map(|key| client.get(KEYS, key).unwrap().is_some())).unwrap(),
+            backup::restore(cluster, |client| PAIR.map(|key| client.get(KEYS, key).unwrap().is_some())).expect("torn"),
             [true; 2],
             "torn"
         );
@@ -185,6 +185,9 @@ fn late_and_lost_messages_tear_no_commit() {
 fn a_transaction_that_stays_prepared_keeps_no_other_from_reserving_its_group() {
     for coordinator in [Vec::new(), TxnId { coordinator: GroupId(256), number: 1 }.to_wire()] {
         with_two_groups(0, 1, |cluster| {
+            let refusal =
+                (!coordinator.is_empty()).then_some("group 8192 has transactions in doubt, or too many at once");
+            cluster.root_leader().unwrap().root.host.fs().create_dir("backup".as_ref()).unwrap();
             let prepare = async move |leader: std::sync::Arc<Leader>| {
                 let record = Prepare { name: b"forgotten".to_vec(), coordinator, guards: Vec::new() };
                 ListDraft::new(&leader).prepare_with(record, None).await
@@ -197,7 +200,7 @@ fn a_transaction_that_stays_prepared_keeps_no_other_from_reserving_its_group() {
             let node = cluster.root_leader().unwrap();
             let executor = cluster.world.machine(node.own_node().unwrap()).executor("backup");
             let backup = cluster.block_on(async move |_| node.back_up(super::operations::per_node(), &*executor).await);
-            assert!(backup.unwrap_err().to_string().contains("group 8192 has a prepared transaction"));
+            assert_eq!(backup.err().map(|error| error.to_string()).as_deref(), refusal);
         });
     }
 }

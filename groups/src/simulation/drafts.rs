@@ -7,7 +7,9 @@ use std::sync::{Arc, Weak};
 use corering_engine::prepared::{Decision, INTENT_CONFLICT, Prepare};
 use corering_engine::runtime::{Executor, LocalFuture};
 use corering_engine::wire::Wire;
-use corering_engine::{Client, CommitTs, Expiry, Keys, Kind, Pending, Result, Tx, WriteOptions, wire_enums};
+use corering_engine::{
+    Client, CommitTs, Expiry, Keys, Kind, Pending, Result, TransactionId, Tx, WriteOptions, wire_enums,
+};
 
 use super::cluster::{Cluster, KEYS};
 use crate::canary::{Canary, planted};
@@ -25,11 +27,11 @@ pub enum Command {
         lists: Vec<u64>,
     },
     /// An outside coordinator will decide, so the prepared record needs a transaction's id.
-    Identify,
+    Identify(TransactionId),
 }
 
 wire_enums! {
-    Command { 0 => Step(step), 1 => ReadSnapshot { token, is_exact, lists }, 2 => Identify }
+    Command { 0 => Step(step), 1 => ReadSnapshot { token, is_exact, lists }, 2 => Identify(id) }
 }
 
 pub fn list_key(list: u64) -> Vec<u8> {
@@ -42,7 +44,7 @@ pub struct ListDraft {
     reads: Vec<(Vec<u8>, Option<CommitTs>)>,
     writes: BTreeMap<Vec<u8>, Vec<u8>>,
     leader: Weak<Leader>,
-    is_identified: bool,
+    pub id: Option<TransactionId>,
 }
 
 impl ListDraft {
@@ -52,7 +54,7 @@ impl ListDraft {
             reads: Vec::new(),
             writes: BTreeMap::new(),
             leader: Arc::downgrade(leader),
-            is_identified: false,
+            id: None,
         }
     }
 
@@ -79,16 +81,24 @@ impl ListDraft {
         Ok(found.to_wire())
     }
 
-    pub fn prepare_with(&self, prepare: Prepare, decision: Option<DecisionRecord>) -> Pending<()> {
+    fn prepare_without_id(&self, prepare: Prepare) -> Pending<()> {
         let draft = self.clone();
         self.client.prepare(prepare, move |tx, reads| {
             reads.keys.extend(draft.reads.iter().map(|(key, _)| (KEYS, key.clone())));
-            draft.apply(tx).and_then(|()| decision.iter().try_for_each(|decision| decision.write(tx)))
+            draft.apply(tx)
         })
     }
 
-    async fn prepare_with_id(&self, prepare: Prepare) -> Result<()> {
+    pub async fn prepare_with(&self, prepare: Prepare, decision: Option<DecisionRecord>) -> Result<()> {
+        let Some(id) = self.id else { return self.prepare_without_id(prepare).await };
         let mut tx = self.client.begin(Default::default())?;
+        tx.adopt(id, std::time::Duration::ZERO);
+        if let Some(decision) = decision {
+            let key = (DecisionRecord::KEYSPACE, Arc::from(&decision.key[..]));
+            tx.call_durably(corering_engine::services::Call::new(key, decision.value.len(), move |tx| {
+                decision.write(tx)
+            }))?;
+        }
         for (key, version) in &self.reads {
             (tx.get(KEYS, key)?.map(|value| value.version) == *version).then_some(()).ok_or(INTENT_CONFLICT)?;
         }
@@ -120,7 +130,7 @@ impl Draft for ListDraft {
             match Command::from_wire(command).unwrap() {
                 Command::Step(step) => return self.step(step),
                 Command::ReadSnapshot { token, is_exact, lists } => return self.read_snapshot(token, is_exact, lists),
-                Command::Identify => self.is_identified = true,
+                Command::Identify(id) => self.id = Some(id),
             }
             Ok(Vec::new())
         })
@@ -132,13 +142,7 @@ impl Draft for ListDraft {
     }
 
     fn prepare(&mut self, prepare: Prepare) -> LocalFuture<'_, CallResult<()>> {
-        Box::pin(async {
-            Ok(if self.is_identified {
-                self.prepare_with_id(prepare).await
-            } else {
-                self.prepare_with(prepare, None).await
-            }?)
-        })
+        Box::pin(async { Ok(self.prepare_with(prepare, None).await?) })
     }
 
     fn commit(self: Box<Self>, name: Vec<u8>) -> LocalFuture<'static, Result<()>> {

@@ -23,24 +23,18 @@ fn with_one_group(seed: u64, nodes: u16, test: impl FnOnce(&Rc<Cluster>)) {
 }
 
 #[test]
-fn a_full_disk_stops_the_root_group_only_at_a_voter() {
+fn the_full_disk_of_a_learner_does_not_stop_the_root_group() {
     for_each_seed(0..1, |seed| {
         with_one_group(seed, 4, |cluster| {
-            let leader = cluster.root_leader().unwrap().own_node().unwrap();
-            for (node, is_accepted) in [(NodeId(3), true), (NodeId((leader.0 + 1) % 3), false)] {
-                let machine = cluster.world.machine(node);
-                machine.set_capacity(Some(1 << 40));
-                let space = machine.host().fs().space().unwrap();
-                machine.set_capacity(Some(space.total - space.free + (512 << 10)));
-                cluster.run_for(5 * FAILOVER);
-                let put = cluster.block_on(async |cluster| {
-                    let put = async |leader: std::sync::Arc<crate::Leader>| {
-                        let keyspace = crate::DecisionRecord::KEYSPACE;
-                        leader.client.put(keyspace, b"key", b"value", Default::default()).await
-                    };
-                    cluster.request(None, put).await
-                });
-                assert_eq!(put.is_ok(), is_accepted, "node {node}: {put:?}");
+            let machine = cluster.world.machine(NodeId(3));
+            machine.set_capacity(Some(machine.disk(|disk| disk.bytes_used()) + (512 << 10)));
+            cluster.run_for(5 * FAILOVER);
+            // Twice as much as fits there. The run fails if that node does.
+            for _ in 0..100 {
+                let put = async |leader: std::sync::Arc<crate::Leader>| {
+                    leader.client.put(crate::DecisionRecord::KEYSPACE, b"key", &[7; 10_000], Default::default()).await
+                };
+                cluster.block_on(async move |cluster| cluster.request(None, put).await).unwrap();
             }
         });
     });

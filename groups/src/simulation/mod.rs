@@ -8,6 +8,7 @@ mod costs;
 mod drafts;
 mod faults;
 mod health;
+mod liveness;
 mod moves;
 mod nemesis;
 mod operations;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use corering_engine::backup::ClusterBackupOptions;
+use corering_engine::prepared::Decision;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::{Expiry, Kind, WriteOptions};
 use corering_proof::txn::cross_check::{Verdict, strictly_serializable};
@@ -213,7 +214,7 @@ impl Workload {
         let (this, lists) = (Rc::clone(self), self.started.get() / REQUESTS_PER_LIST + WINDOW);
         for (dir, invoked, at) in self.backups.take() {
             gather_from(cluster, &dir);
-            let actions = restore_from(cluster, dir, move |client| {
+            let actions = restore_from(cluster, dir, Decision::Rollback, move |client| {
                 let list = |key| client.get(KEYS, &list_key(key)).unwrap().map(|list| list.bytes).unwrap_or_default();
                 (0..lists).map(|key| read_action(key, &list(key))).collect()
             });

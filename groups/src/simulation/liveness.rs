@@ -1,0 +1,181 @@
+//! Lasting faults of a minority. While a connected quorum of healthy nodes exists, the clients of
+//! its nodes are served, and the status promises no more than the cluster can do.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corering_engine::runtime::peers::NodeId;
+use corering_engine::slots::slot_of;
+use corering_simulator::{CrashKind, Link};
+
+use super::cluster::{Cluster, FAILOVER, KEYS, MS, key_in, with_cluster};
+use super::drafts::transact;
+use super::{Bug, Canary, finds, for_each_seed};
+use crate::{GroupId, Leader};
+
+/// In failover timeouts: the time in which the cluster must adapt, and the time for which it must
+/// then serve without a failure.
+const ADAPTATION: u32 = 60;
+const SERVICE: u32 = 10;
+const GROUPS: u16 = 4;
+
+#[derive(Clone, Copy, Debug)]
+enum Trouble {
+    BrokenLink,
+    /// The frames of the troubled node do not reach the other.
+    LostOutgoing,
+    LostIncoming,
+    Delay,
+    HungDisk,
+    FullDisk,
+}
+
+/// What a trouble leaves of the cluster.
+#[derive(Clone)]
+struct Remains {
+    /// Their clients must be served.
+    healthy: Vec<NodeId>,
+    /// The ends of a link that carries no requests.
+    cut: Option<[NodeId; 2]>,
+}
+
+fn inject(cluster: &Cluster, trouble: Trouble, node: NodeId, other: NodeId) -> Remains {
+    let (world, machine, all) = (&cluster.world, cluster.world.machine(node), Vec::from_iter(cluster.node_ids()));
+    let others = Remains { healthy: all.iter().copied().filter(|it| *it != node).collect(), cut: None };
+    let cut = |links: &[(NodeId, NodeId)]| {
+        links.iter().for_each(|(from, to)| world.partition(*from, *to));
+        Remains { healthy: all.clone(), cut: Some([node, other]) }
+    };
+    match trouble {
+        Trouble::BrokenLink => cut(&[(node, other), (other, node)]),
+        Trouble::LostOutgoing => cut(&[(node, other)]),
+        Trouble::LostIncoming => cut(&[(other, node)]),
+        Trouble::Delay => {
+            for (from, to) in others.healthy.iter().flat_map(|other| [(node, *other), (*other, node)]) {
+                world.set_link(from, to, |link| link.delay_ns = (50_000_000, 50_000_000));
+            }
+            Remains { healthy: all.clone(), cut: None }
+        }
+        Trouble::HungDisk => {
+            machine.hang_disk(Duration::from_secs(3600));
+            others
+        }
+        Trouble::FullDisk => {
+            machine.set_capacity(Some(machine.disk(|disk| disk.bytes_used()) + (512 << 10)));
+            others
+        }
+    }
+}
+
+/// One attempt of a client of `node` to write, at the leader that this node knows.
+async fn write(cluster: &Cluster, remains: &Remains, node: NodeId, key: Option<Vec<u8>>) -> Result<(), String> {
+    let groups = Arc::clone(&cluster.nodes.borrow()[&node]);
+    let group = key.as_ref().map_or(Some(GroupId::ROOT), |key| groups.slot_map().group_of(key));
+    let (at, _) = group.and_then(|group| groups.leader_of(group)).ok_or("it knows no leader")?;
+    if remains.cut.is_some_and(|ends| ends == [node, at] || ends == [at, node]) {
+        return Err(format!("it cannot reach the leader, node {at}"));
+    }
+    let (keyspace, name) = key.clone().map_or((crate::DecisionRecord::KEYSPACE, b"key".to_vec()), |key| (KEYS, key));
+    let put = async move |served_by, leader: Arc<Leader>| {
+        leader.client.put(keyspace, &name, &[7; 2000], Default::default()).await?;
+        leader.client.delete(keyspace, &name, Default::default()).await.map(|_| served_by)
+    };
+    match cluster.try_request_at(key.as_deref(), put).await {
+        Ok(served_by) if served_by == at => Ok(()),
+        result => Err(format!("its leader is node {at}: {result:?}")),
+    }
+}
+
+/// Each healthy node's client writes to every group. Then a transaction spans all groups.
+async fn serve_all(cluster: &Rc<Cluster>, remains: &Remains, keys: &[Vec<u8>]) -> Result<(), String> {
+    for node in &remains.healthy {
+        for key in keys.iter().cloned().map(Some).chain([None]) {
+            let slot = key.as_deref().map(slot_of);
+            write(cluster, remains, *node, key).await.map_err(|why| format!("node {node}, slot {slot:?}: {why}"))?;
+        }
+    }
+    let steps = keys.iter().map(|key| ([b"{", &key[..], b"}"].concat(), vec![1])).collect();
+    match transact(cluster, steps, false).await {
+        Ok(Some(_)) => Ok(()),
+        result => Err(format!("a transaction: {result:?}")),
+    }
+}
+
+fn expect_service(cluster: &Rc<Cluster>, remains: &Remains, keys: &[Vec<u8>], context: &str) {
+    let (remains, keys) = (remains.clone(), keys.to_vec());
+    let failure = cluster.block_on(async move |cluster| {
+        let now = || Duration::from_nanos(cluster.world.now_ns());
+        let (began, mut served_since) = (now(), now());
+        while now() < served_since + SERVICE * FAILOVER {
+            match serve_all(&cluster, &remains, &keys).await {
+                Ok(()) => {}
+                Err(why) if now() > began + ADAPTATION * FAILOVER => return Some(why),
+                Err(_) => served_since = now() + FAILOVER,
+            }
+            cluster.executor.sleep(FAILOVER - MS).await;
+        }
+        None
+    });
+    assert!(failure.is_none(), "{context}: not served: {failure:?}\n{}", cluster.describe());
+}
+
+fn run(seed: u64, trouble: Trouble) {
+    let scenario = |cluster: &Rc<Cluster>| {
+        cluster.split_into(GROUPS);
+        cluster.settle();
+        let keys = Vec::from_iter(cluster.view().groups.values().map(|group| key_in(group.slots, "key", 0)));
+        // Of two consecutive seeds, one strikes the root group's leader.
+        let root = cluster.root_leader().unwrap().own_node().unwrap().0;
+        let [node, other] = [0, 1].map(|offset| NodeId((root + (seed % 2) as u16 + offset) % 3));
+        let context = format!("{trouble:?} at node {node}, with the root group's leader at node {root}");
+        let mut remains = inject(cluster, trouble, node, other);
+        expect_service(cluster, &remains, &keys, &context);
+
+        let health = cluster.root_leader().unwrap().health(&cluster.view(), &[]);
+        let may_lose_one = health.iter().all(|group| group.spare_voters > 0);
+        assert_eq!(may_lose_one, matches!(trouble, Trouble::Delay), "{context}: {health:?}");
+        if may_lose_one {
+            let victim = remains.healthy.remove(cluster.below(3) as usize);
+            cluster.crash(victim, CrashKind::Machine);
+            expect_service(cluster, &remains, &keys, &format!("{context}, without node {victim}"));
+            cluster.start(victim);
+        }
+
+        cluster.world.heal();
+        cluster.world.machine(node).set_capacity(None);
+        if let Trouble::HungDisk = trouble {
+            cluster.world.machine(node).hang_disk(Duration::ZERO);
+            cluster.crash(node, CrashKind::Machine);
+            cluster.start(node);
+        }
+        cluster.wait_until("every group has a spare voter again", || {
+            let health = cluster.root_leader().map(|root| root.health(&root.view(), &[]));
+            health.is_some_and(|health| health.iter().all(|group| group.spare_voters > 0))
+        });
+    };
+    with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario);
+}
+
+#[test]
+fn all_nodes_serve_beside_a_broken_link() {
+    for trouble in [Trouble::BrokenLink, Trouble::LostOutgoing, Trouble::LostIncoming] {
+        for_each_seed(0..2, |seed| run(seed, trouble));
+    }
+    finds(Bug::Own(Canary::LeadAtBrokenLink), "not served", 0..2, |seed| run(seed, Trouble::BrokenLink));
+}
+
+#[test]
+fn all_nodes_serve_beside_a_distant_one() {
+    for_each_seed(0..2, |seed| run(seed, Trouble::Delay));
+}
+
+#[test]
+fn the_others_serve_beside_a_hung_disk() {
+    for_each_seed(0..2, |seed| run(seed, Trouble::HungDisk));
+}
+
+#[test]
+fn the_others_serve_beside_a_full_disk() {
+    for_each_seed(0..3, |seed| run(seed, Trouble::FullDisk));
+}
