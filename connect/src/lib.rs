@@ -21,6 +21,7 @@ mod client;
 mod error;
 #[doc(hidden)]
 pub mod groups;
+mod handover;
 pub mod op;
 #[doc(hidden)]
 pub mod protocol;
@@ -34,6 +35,7 @@ pub mod stats;
 pub mod status;
 #[doc(hidden)]
 pub mod tls;
+mod transient_sessions;
 
 pub use client::{
     Batch, Call, Canceller, ConnectOptions, Connection, Cursor, Load, LoadMonitor, Snapshot, Transaction, Watch,

@@ -256,6 +256,8 @@ message! {
         1 => Compact,
         2 => Backup { dest: &'a [u8], options: BackupOptions },
         3 => Report,
+        /// Opens a cursor on the latest state. With `since`, the range must be unchanged since that commit.
+        4 => Cursor { options: CursorOptions, since: Option<CommitTs> },
     }
 }
 

@@ -11,19 +11,24 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use futures_lite::future::{self, or};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FlockOperation, flock};
 
 use crate::Result;
 use crate::engine::layout::SHARED_FILE;
 use crate::engine::runtime::net::{BoundSocket, Stream};
-use crate::engine::runtime::{LocalFuture, TaskClass};
+use crate::engine::runtime::{Executor, LocalFuture, TaskClass};
 use crate::engine::{self, Client, Durability, Engine, Local, Messages, Options, ShardId};
-use crate::server::{self, Clients, Host, HostKind};
+use crate::handover::{Activity, Handover};
+use crate::server::{self, Clients, Host, HostKind, ObjectAdmission};
 use crate::signals::without_signals;
 
 const BACKLOG: u32 = 1024;
+const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct Directory(File);
 
@@ -68,6 +73,7 @@ pub(crate) struct Owner {
     engine: Engine,
     pub client: Client,
     dir: Directory,
+    handover: Arc<Handover>,
 }
 
 impl Owner {
@@ -76,23 +82,32 @@ impl Owner {
         let engine = without_signals(|| Engine::open_with_messages(path, options, messages))?;
         let failed = |error| engine::Error::io("listen on", path.join(SHARED_FILE), error);
         let dir = Directory::open(path).map_err(failed)?;
-        let (bound, clients) = (dir.bind().map_err(failed)?, Arc::new(Clients::default()));
+        crate::transient_sessions::end_abandoned(path, &engine.client());
+        let bound = dir.bind().map_err(failed)?;
+        let (clients, handover) = (Arc::new(Clients::default()), Arc::new(Handover::default()));
         let sockets = (0..engine.shard_count()).map(|_| bound.try_clone()).collect::<io::Result<Vec<_>>>();
         for (shard, socket) in (0..).zip(sockets.map_err(failed)?) {
-            let (served, clients) = (engine.clone(), Arc::clone(&clients));
-            engine.spawn_on(ShardId(shard), move |local| Box::pin(accept(local, socket, served, clients)))?;
+            let (served, clients, handover) = (engine.clone(), Arc::clone(&clients), Arc::clone(&handover));
+            engine.spawn_on(ShardId(shard), move |local| Box::pin(accept(local, socket, served, clients, handover)))?;
         }
-        Ok(Owner { client: engine.client(), engine, dir })
+        Ok(Owner { client: engine.client(), engine, dir, handover })
     }
 
     pub fn close(&self) -> Result<()> {
+        self.handover.wait();
         // If this fails, the next owner replaces the file.
         let _ = fs::remove_file(self.dir.socket_path());
         Ok(self.engine.close()?)
     }
 }
 
-async fn accept(Local { executor, client, .. }: Local, socket: BoundSocket, engine: Engine, clients: Arc<Clients>) {
+async fn accept(
+    Local { executor, client, .. }: Local,
+    socket: BoundSocket,
+    engine: Engine,
+    clients: Arc<Clients>,
+    handover: Arc<Handover>,
+) {
     let Some(listener) = executor.net().map(|net| net.listener(socket)) else { return };
     loop {
         let Ok(stream) = listener.accept().await else {
@@ -100,9 +115,13 @@ async fn accept(Local { executor, client, .. }: Local, socket: BoundSocket, engi
             executor.sleep(Duration::from_millis(100)).await;
             continue;
         };
-        let peer = Rc::new(Peer { stream, durability: client.default_durability() });
+        let (activity, handover) = (handover.add_connection(), Arc::clone(&handover));
+        let peer = Rc::new(Peer { stream, durability: client.default_durability(), handover, activity });
         let (engine, own, clients) = (engine.clone(), Rc::clone(&executor), Arc::clone(&clients));
-        let serve = async move { server::serve(peer.clone(), engine, own, &clients, &|| peer.stream.shutdown()).await };
+        let serve = async move {
+            let close = || peer.stream.shutdown();
+            or(server::serve(peer.clone(), engine, Rc::clone(&own), &clients, &close), peer.close_at_exit(&*own)).await
+        };
         executor.spawn(TaskClass::Foreground, Box::pin(serve));
     }
 }
@@ -110,6 +129,22 @@ async fn accept(Local { executor, client, .. }: Local, socket: BoundSocket, engi
 struct Peer {
     stream: Stream,
     durability: Durability,
+    handover: Arc<Handover>,
+    activity: Activity,
+}
+
+impl Peer {
+    /// Ends the connection with the process that has made it, although a forked child still has the
+    /// socket. Does nothing if that process is not visible from here. Never resolves.
+    async fn close_at_exit(&self, executor: &dyn Executor) {
+        if let Ok(Some(process)) = self.stream.peer_process() {
+            while !matches!(poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&Timespec::default())), Ok(1)) {
+                executor.sleep(PEER_CHECK_INTERVAL).await;
+            }
+            self.stream.shutdown();
+        }
+        future::pending().await
+    }
 }
 
 impl Host for Peer {
@@ -127,5 +162,13 @@ impl Host for Peer {
 
     fn default_durability(&self) -> Durability {
         self.durability
+    }
+
+    fn on_call(&self) {
+        self.activity.fetch_add(1, Relaxed);
+    }
+
+    fn admit_object(&self) -> ObjectAdmission {
+        self.handover.admit(&self.activity).map_or(ObjectAdmission::Closing, |it| ObjectAdmission::Held(Box::new(it)))
     }
 }

@@ -150,7 +150,7 @@ impl OpenRequest {
     fn start(self, db: &Db) -> Started<SessionKey> {
         match db.client() {
             Local(client) if self.is_transient => Local(Pending::ready(client.create_transient_session(self.new))),
-            // A remote session is always stored, because its program outlives the engine.
+            Remote(connection) if self.is_transient => Remote(connection.create_transient_session(self.new)),
             client => map_either!(client, |client| client.create_session(self.new)),
         }
     }

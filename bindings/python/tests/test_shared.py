@@ -159,3 +159,82 @@ def test_each_process_needs_the_key_of_the_database(tmp_path: Path, owners: byte
         with corering.open(tmp_path, shared=True, encryption_key=owners, **SMALL) as second:
             second[b"k"] = b"v"
         assert owner[b"k"] == b"v"
+
+
+@pytest.mark.parametrize("end", ["os.kill(os.getpid(), 9)", "os._exit(0)"])
+def test_a_transient_session_ends_at_the_first_open_after_its_process(tmp_path: Path, end: str) -> None:
+    script = """
+ended = db.session(ttl=3600, transient=True)
+session, handed_on = db.session(ttl=3600, transient=True), db.session(ttl=3600, transient=True)
+ended.close()
+assert session.lock("job").acquire() and handed_on.lock("kept").acquire()
+handed_on.detach()
+"""
+    subprocess.run([sys.executable, "-c", OPEN + script + end], cwd=tmp_path, check=False)
+    with corering.open(tmp_path / "db", shared=True, **SMALL) as db:
+        assert db.lock_info("kept") and not db.lock_info("job")
+        with db.lock("job"):
+            pass
+    assert not list((tmp_path / "db").glob("shared*"))
+
+
+def test_key_locks_end_with_their_process_although_its_child_lives(tmp_path: Path) -> None:
+    script = """
+if not os.fork():
+    sys.stdin.read()
+    os._exit(0)
+tx = db.transaction(timeout=3600)
+tx.get_for_update(b"k")
+print(flush=True)
+input()
+"""
+    with corering.open(tmp_path / "db", shared=True, **SMALL) as db, running(OPEN + script, tmp_path) as holder:
+        holder.kill()
+        db.transact(lambda tx: tx.get_for_update(b"k"))
+
+
+@pytest.mark.parametrize("kind", ["scan", "snapshot", "load", "transaction"])
+def test_a_closing_owner_lets_others_finish(tmp_path: Path, kind: str) -> None:
+    keys = [b"%05d" % n for n in range(9000)]
+    script = f"{OPEN}print(flush=True)\ninput()\nprint(flush=True)\ndb.close()"
+    with running(script, tmp_path) as owner, corering.open(tmp_path / "db", shared=True, **SMALL) as db:
+        db.update(dict.fromkeys(keys, b"v"))
+
+        def close_owner() -> None:
+            assert owner.stdin is not None and owner.stdout is not None
+            os.write(owner.stdin.fileno(), b"\n")
+            owner.stdout.readline()
+            assert all(db[key] for key in keys[:500])
+
+        if kind == "scan":
+            with db.scan() as scan:
+                close_owner()
+                assert [entry.key for entry in scan] == keys
+        elif kind == "snapshot":
+            with db.snapshot() as snapshot:
+                close_owner()
+                assert snapshot.scan().count() == len(keys)
+        elif kind == "load":
+            with db.load() as load:
+                close_owner()
+                load.put(keys[0], b"loaded")
+        else:
+            with db.transaction() as tx:
+                assert tx[keys[0]] == b"v"
+                close_owner()
+                tx[keys[0]] = b"written"
+        assert owner.wait() == 0 and len(db) == len(keys)
+
+
+@pytest.mark.parametrize(("written", "reverse"), [(b"other", False), (b"other", True), (b"k08000", False)])
+def test_a_scan_continues_at_the_next_owner_unless_its_range_has_changed(tmp_path: Path, written: bytes, reverse: bool) -> None:
+    keys = sorted((b"k%05d" % n for n in range(9000)), reverse=reverse)
+    with running(f"{OPEN}print(flush=True)\ninput()", tmp_path) as owner, corering.open(tmp_path / "db", shared=True, **SMALL) as db:
+        db.update(dict.fromkeys(keys, b"v"))
+        scan = db.scan(b"k", reverse=reverse)
+        seen = [next(scan).key for _ in range(100)]
+        db[written] = b"new"
+        owner.kill()
+        owner.wait()
+        with pytest.raises(corering.DisconnectedError) if written in keys else contextlib.nullcontext():
+            assert seen + [entry.key for entry in scan] == keys

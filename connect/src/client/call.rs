@@ -22,14 +22,17 @@ pub struct Call<T> {
 struct Decoder<T> {
     decode: fn(&[u8]) -> Option<T>,
     effect: Effect,
+    /// Sees the result before the caller does.
+    inspect: Option<fn(&Channel, &T)>,
 }
 
 impl<T> Decoder<T> {
-    fn run(&self, reply: Result<Vec<u8>>) -> Result<T> {
-        (self.decode)(&reply?).ok_or_else(|| match self.effect {
+    fn run(&self, channel: &Channel, reply: Result<Vec<u8>>) -> Result<T> {
+        let decoded = (self.decode)(&reply?).ok_or_else(|| match self.effect {
             Effect::Read => Error::malformed(),
             _ => Error::unknown(Error::malformed()),
-        })
+        });
+        decoded.inspect(|result| self.inspect.iter().for_each(|inspect| inspect(channel, result)))
     }
 }
 
@@ -63,7 +66,7 @@ impl Channel {
     ) -> Call<T> {
         let (channel, id) =
             started.map_or_else(|error| (Arc::clone(self), Err(error)), |(channel, id)| (channel, Ok(id)));
-        let decoder = Decoder { decode: |bytes| T::from_wire(bytes), effect: request.effect() };
+        let decoder = Decoder { decode: |bytes| T::from_wire(bytes), effect: request.effect(), inspect: None };
         Call { channel, id: Some(id), decoder }
     }
 }
@@ -77,8 +80,13 @@ impl<T> Call<T> {
         Call {
             channel: Arc::clone(&self.channel),
             id: self.id.take(),
-            decoder: Decoder { decode, effect: self.decoder.effect },
+            decoder: Decoder { decode, effect: self.decoder.effect, inspect: None },
         }
+    }
+
+    pub(super) fn inspected_by(mut self, inspect: fn(&Channel, &T)) -> Call<T> {
+        self.decoder.inspect = Some(inspect);
+        self
     }
 
     fn claim(&mut self) -> Result<u64> {
@@ -87,7 +95,7 @@ impl<T> Call<T> {
 
     pub fn wait(mut self) -> Result<T> {
         let id = self.claim()?;
-        self.decoder.run(self.channel.wait(id, &mut None))
+        self.decoder.run(&self.channel, self.channel.wait(id, &mut None))
     }
 
     pub fn canceller(&self) -> Canceller {
@@ -98,9 +106,9 @@ impl<T> Call<T> {
 impl<T: 'static> Call<T> {
     /// Passes the result to `callback`, on any thread that uses the connection. It must not block.
     pub fn on_ready(mut self, callback: impl FnOnce(Result<T>) + Send + 'static) {
-        let decoder = Decoder { ..self.decoder };
+        let (decoder, channel) = (Decoder { ..self.decoder }, Arc::clone(&self.channel));
         match self.claim() {
-            Ok(id) => self.channel.on_ready(id, Box::new(move |reply| callback(decoder.run(reply)))),
+            Ok(id) => self.channel.on_ready(id, Box::new(move |reply| callback(decoder.run(&channel, reply)))),
             Err(error) => callback(Err(error)),
         }
     }
@@ -137,7 +145,10 @@ impl Object {
         let (mut call, mut moved_to) = (channel.call(request), None);
         let id = call.claim()?;
         let reply = call.channel.wait(id, &mut moved_to);
-        Ok((Object { channel: moved_to.unwrap_or_else(|| Arc::clone(&call.channel)), id }, call.decoder.run(reply)?))
+        Ok((
+            Object { channel: moved_to.unwrap_or_else(|| Arc::clone(&call.channel)), id },
+            call.decoder.run(channel, reply)?,
+        ))
     }
 
     pub fn free(&self) {

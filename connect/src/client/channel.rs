@@ -501,6 +501,7 @@ impl Channel {
             // A panic there has been reported already.
             let _ = worker.join();
         }
+        lock(&self.dialer.transient_sessions).close();
         self.dialer.owner.get().map_or(Ok(()), |owner| owner.close())
     }
 }

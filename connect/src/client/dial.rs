@@ -20,6 +20,7 @@ use crate::engine::{Messages, Options};
 use crate::protocol::{Hello, ReplyFrame, VERSION, Welcome, write_frame};
 use crate::shared::{Directory, Owner};
 use crate::status::corering_status::*;
+use crate::transient_sessions::SessionList;
 use crate::{Error, Result};
 
 /// How long one address may take before the next is tried.
@@ -49,6 +50,7 @@ pub struct Dialer {
     pub identity: Arc<Identity>,
     pub messages: Messages,
     pub owner: OnceLock<Owner>,
+    pub transient_sessions: Mutex<SessionList>,
     /// The cluster's nodes at the first connection. A forked child can read this without a lock.
     pub first_nodes: OnceLock<Vec<String>>,
     /// The cluster's nodes, as the last one reported them to the dialer of any group.
@@ -123,7 +125,7 @@ fn refusal(line: &str) -> Error {
 
 impl Dialer {
     pub fn new(target: Target, options: ConnectOptions, keyspaces: OpenKeyspaces, identity: Arc<Identity>) -> Dialer {
-        let (messages, owner, first_nodes, nodes, state) = Default::default();
+        let (messages, owner, transient_sessions, first_nodes, nodes, state) = Default::default();
         Dialer {
             target,
             options,
@@ -131,6 +133,7 @@ impl Dialer {
             identity,
             messages,
             owner,
+            transient_sessions,
             first_nodes,
             nodes,
             client: u128::from(random()) << 64 | u128::from(random()),

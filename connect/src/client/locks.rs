@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::calls::Callback;
 use super::channel::Channel;
-use super::{Call, Connection};
+use super::{Call, Connection, lock};
 use crate::Result;
 use crate::engine::wire::Wire;
 use crate::engine::{
@@ -37,7 +37,25 @@ impl Connection {
         self.channel.call(&Request::Session { op: SessionOp::Open { new } })
     }
 
+    /// In a shared directory, the session also ends at the first takeover or open after this handle is
+    /// gone. A server treats it as any other.
+    pub fn create_transient_session(&self, new: NewSession) -> Call<SessionKey> {
+        self.create_session(new).inspected_by(|channel, session| {
+            if let Some(dir) = channel.dialer.identity.directory() {
+                // Otherwise it only ends after its time to live.
+                let _ = lock(&channel.dialer.transient_sessions).add(dir, session.id);
+            }
+        })
+    }
+
+    fn unlist_session(&self, id: SessionId) -> Result<()> {
+        Ok(lock(&self.channel.dialer.transient_sessions).remove(id)?)
+    }
+
     pub fn persist_session(&self, session: SessionKey) -> Call<()> {
+        if let Err(error) = self.unlist_session(session.id) {
+            return self.channel.track(&Request::Ping, Err(error));
+        }
         self.channel.call(&Request::Session { op: SessionOp::Persist { session } })
     }
 
@@ -46,6 +64,8 @@ impl Connection {
     }
 
     pub fn end_session(&self, session: SessionKey) -> Call<()> {
+        // A session that stays listed is merely ended twice.
+        let _ = self.unlist_session(session.id);
         self.channel.call(&Request::Session { op: SessionOp::End { session } })
     }
 

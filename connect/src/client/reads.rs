@@ -11,7 +11,7 @@ use super::{Call, Connection, lock};
 use crate::engine::replication::ReadLevel;
 use crate::engine::wire::Wire;
 use crate::engine::{CommitTs, Entry, Estimate, Keyspace, Kind, ScanRange, SessionId, Value};
-use crate::protocol::{CursorOptions, PageRequest, Position, Request, Source};
+use crate::protocol::{CursorOptions, DirectoryOp, PageRequest, Position, Request, Source};
 use crate::status::corering_status::*;
 use crate::{Error, Result};
 
@@ -85,22 +85,63 @@ impl Snapshot {
     }
 }
 
-/// A position in a range. It ends with the connection's link.
+/// A position in a range. It ends with the connection's link, unless a shared directory's next owner
+/// finds its range unchanged.
 pub struct Cursor {
     object: Object,
     is_in_transaction: bool,
+    resumption: Option<Box<Resumption>>,
+}
+
+struct Resumption {
+    options: CursorOptions,
+    since: CommitTs,
+    /// Where [`Position::Current`] is. `None` at an end of the range.
+    current: Option<Position>,
 }
 
 impl Cursor {
     pub(super) fn open(channel: &Arc<Channel>, source: Source, options: CursorOptions) -> Result<Cursor> {
         let (object, ()) = Object::create(channel, &Request::Cursor { source, options })?;
-        Ok(Cursor { object, is_in_transaction: matches!(source, Source::Transaction { .. }) })
+        Ok(Cursor { object, is_in_transaction: matches!(source, Source::Transaction { .. }), resumption: None })
+    }
+
+    fn open_shared(channel: &Arc<Channel>, options: CursorOptions, since: Option<CommitTs>) -> Result<Cursor> {
+        let op = DirectoryOp::Cursor { options: options.clone(), since };
+        let (object, since): (_, Option<CommitTs>) = Object::create(channel, &Request::Directory { op })?;
+        let resumption = since.map(|since| Box::new(Resumption { options, since, current: Some(Position::Current) }));
+        Ok(Cursor { object, is_in_transaction: false, resumption })
+    }
+
+    /// Opens the cursor anew, and returns the position that stands for `from` there.
+    fn resume(&mut self, from: Position) -> Option<Position> {
+        let Resumption { options, since, current } = *self.resumption.take()?;
+        let from = if matches!(from, Position::Current) { current? } else { from };
+        *self = Cursor::open_shared(&self.object.channel, options, Some(since)).ok()?;
+        let Position::After { key } = from else { return Some(from) };
+        let seek = PageRequest { from: Position::At { key: key.clone() }, is_backward: false, len: 1 };
+        // The key may have expired.
+        (self.request_page(seek).ok()?.0.first()?.key == key).then_some(Position::Current)
+    }
+
+    fn request_page(&mut self, page: PageRequest) -> Result<(Vec<Entry>, bool)> {
+        let call = self.object.channel.call(&Request::Page { object: self.object.id, page });
+        let (entries, is_last): (Vec<Entry>, bool) = call.wait()?;
+        if let Some(resumption) = &mut self.resumption {
+            resumption.current = entries.last().filter(|_| !is_last).map(|it| Position::After { key: it.key.clone() });
+        }
+        Ok((entries, is_last))
     }
 
     /// Returns about a megabyte of entries at most, and whether the range ends after them.
     pub fn page(&mut self, page: PageRequest) -> Result<(Vec<Entry>, bool)> {
-        let page = self.object.channel.call(&Request::Page { object: self.object.id, page }).wait();
-        page.map_err(|error| match error.status {
+        let mut found = self.request_page(page.clone());
+        if found.as_ref().is_err_and(|error| error.status == CORERING_ERROR_DISCONNECTED)
+            && let Some(from) = self.resume(page.from.clone())
+        {
+            found = self.request_page(PageRequest { from, ..page });
+        }
+        found.map_err(|error| match error.status {
             CORERING_ERROR_DISCONNECTED if self.is_in_transaction => Error { status: CORERING_ERROR_CONFLICT, ..error },
             _ => error,
         })
@@ -179,7 +220,15 @@ impl Connection {
     }
 
     pub fn cursor(&self, at: Option<&Snapshot>, options: impl Into<CursorOptions>) -> Result<Cursor> {
-        Cursor::open(self.channel_of(at), self.source(at)?, options.into())
+        let options = options.into();
+        if at.is_none() && matches!(self.channel.dialer.target, Target::Directory { .. }) {
+            match Cursor::open_shared(&self.channel, options.clone(), None) {
+                // The owner is of an earlier build.
+                Err(error) if error.status == CORERING_ERROR_PROTOCOL => {}
+                opened => return opened,
+            }
+        }
+        Cursor::open(self.channel_of(at), self.source(at)?, options)
     }
 
     /// Counts the keys of a range, up to `limit`.

@@ -360,6 +360,9 @@ impl Session {
                 Err(crate::engine::Error::Unsupported { what }.into())
             }
             // Objects were checked when they were created; a change of permissions ends the connection.
+            Request::Directory { op: DirectoryOp::Cursor { options, .. } } => {
+                self.admit(&Request::Cursor { source: Source::Latest, options: options.clone() })
+            }
             Request::Directory { .. }
             | Request::Ping
             | Request::Cancel { .. }

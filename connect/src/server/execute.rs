@@ -28,6 +28,11 @@ impl Session {
                 encoded(self.admit_value(key, self.view(source, keyspace).await?.get(keyspace, key)?)?)
             }
             Request::Op { op, guards, options } => self.apply_op(header, op, guards, options).await,
+            Request::Snapshot { .. }
+            | Request::Cursor { .. }
+            | Request::Directory { op: DirectoryOp::Cursor { .. } }
+            | Request::Begin { .. }
+            | Request::Load { .. } => self.open_object(header, Box::pin(self.execute_other(header, request))).await,
             // Boxed, so that the future of a get or put stays small.
             other => Box::pin(self.execute_other(header, other)).await,
         }
@@ -111,6 +116,9 @@ impl Session {
             Request::Directory { op } => match op {
                 DirectoryOp::Checkpoint => encoded(self.cancellable(header, self.engine.checkpoint_async()).await??),
                 DirectoryOp::Compact => encoded(self.cancellable(header, self.engine.compact_async()).await??),
+                DirectoryOp::Cursor { options, since } => {
+                    self.cancellable(header, self.open_resumable(header, options, since)).await?
+                }
                 DirectoryOp::Report => encoded(self.engine.report().to_string()),
                 DirectoryOp::Backup { dest, options } => {
                     let (engine, dest) = (self.engine.clone(), PathBuf::from(OsStr::from_bytes(dest)));

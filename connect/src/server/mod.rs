@@ -13,6 +13,7 @@ mod locks;
 pub mod open_transactions;
 mod over_groups;
 mod reads;
+mod resume;
 pub(crate) mod session;
 pub(crate) mod transactions;
 mod writes;
@@ -50,6 +51,15 @@ pub enum HostKind {
     Server,
     /// A cluster node that serves only reads with a level.
     Follower,
+}
+
+/// Whether a snapshot, cursor, load or transaction may be opened.
+pub enum ObjectAdmission {
+    Free,
+    /// This is kept for as long as the object.
+    Held(Box<dyn std::any::Any>),
+    /// The call waits for the end of the connection, and is repeated on the next one.
+    Closing,
 }
 
 /// The program that a connection belongs to.
@@ -100,6 +110,10 @@ pub trait Host {
     }
 
     fn on_call(&self) {}
+
+    fn admit_object(&self) -> ObjectAdmission {
+        ObjectAdmission::Free
+    }
 
     /// The engine was poisoned.
     fn on_engine_failure(&self, _error: &crate::engine::Error) {}

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_lite::future::{or, poll_fn};
 
-use super::{Host, HostKind};
+use super::{Host, HostKind, ObjectAdmission};
 use crate::engine::event::Event;
 use crate::engine::receipts::{BatchId, Outcome, RequestId};
 use crate::engine::runtime::{Executor, TaskClass};
@@ -70,6 +70,8 @@ pub struct Session {
     in_flight: Cell<(usize, usize)>,
     waits: RefCell<HashMap<u64, Rc<Event>>>,
     objects: RefCell<HashMap<u64, Rc<dyn Any>>>,
+    /// See [`ObjectAdmission::Held`].
+    holds: RefCell<HashMap<u64, Box<dyn Any>>>,
     /// Each helper thread holds a reference.
     threads: Arc<()>,
 }
@@ -96,6 +98,7 @@ impl Session {
             in_flight: Cell::default(),
             waits: RefCell::default(),
             objects: RefCell::default(),
+            holds: RefCell::default(),
             threads: Arc::default(),
         }
     }
@@ -214,7 +217,7 @@ impl Session {
     pub async fn drain(&self) {
         self.has_ended.set(true);
         self.cancel_all();
-        drop(self.objects.take());
+        drop((self.objects.take(), self.holds.take()));
         self.until(|| self.in_flight.get().0 == 0).await;
     }
 
@@ -280,6 +283,20 @@ impl Session {
         Ok(self.cancellable(header, run).await??)
     }
 
+    /// Runs a call that opens an object under its own id, once the host admits that.
+    pub async fn open_object(&self, header: Header, open: impl Future<Output = Encoded>) -> Encoded {
+        let hold = match self.host.admit_object() {
+            ObjectAdmission::Free => return open.await,
+            ObjectAdmission::Held(hold) => hold,
+            ObjectAdmission::Closing => return self.cancellable(header, std::future::pending()).await,
+        };
+        let opened = open.await;
+        if self.objects.borrow().contains_key(&header.id) {
+            self.holds.borrow_mut().insert(header.id, hold);
+        }
+        opened
+    }
+
     pub fn insert<T: Any>(&self, id: u64, object: T) -> Result<Rc<T>> {
         if self.objects.borrow().len() >= OBJECTS_MAX {
             let message = format!("the connection has {OBJECTS_MAX} open objects; close some");
@@ -299,5 +316,6 @@ impl Session {
 
     pub fn remove(&self, id: u64) {
         self.objects.borrow_mut().remove(&id);
+        self.holds.borrow_mut().remove(&id);
     }
 }

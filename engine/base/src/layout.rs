@@ -51,6 +51,8 @@ pub const DESTROYING_FILE: &str = "corering-destroying";
 pub const CONTROL_FILE: &str = "control";
 /// The socket on which the owner of a shared directory serves other processes.
 pub const SHARED_FILE: &str = "shared";
+/// Starts the name of each file in which a process lists its transient sessions in a shared directory.
+pub const SESSION_LIST_PREFIX: &str = "shared-sessions-";
 /// A replica's persistent Raft state.
 pub const MEMBER_FILE: &str = "member";
 /// The directory of the Raft log. Its files are named like write-ahead log segments.
@@ -97,6 +99,7 @@ impl TopEntry {
             ENTRIES_DIR => Some(TopEntry::Entries),
             GROUPS_DIR => Some(TopEntry::Groups),
             NODE_FILE | UNFINISHED_NODE_FILE => Some(TopEntry::Node),
+            other if other.starts_with(SESSION_LIST_PREFIX) => Some(TopEntry::Control),
             other => parse_shard_dir(other).map(TopEntry::Shard),
         }
     }

@@ -32,6 +32,15 @@ pub fn write_dsync(file: &File, offset: u64, bytes: &[u8]) -> io::Result<usize> 
     check(written as i64).map(|n| n as usize)
 }
 
+/// The process that has connected a Unix socket, or zero if it is outside this PID namespace.
+pub fn peer_pid(socket: BorrowedFd<'_>) -> io::Result<i32> {
+    let (mut peer, mut len) = (libc::ucred { pid: 0, uid: 0, gid: 0 }, size_of::<libc::ucred>() as libc::socklen_t);
+    let (fd, out) = (socket.as_raw_fd(), (&raw mut peer).cast());
+    // SAFETY: the kernel writes at most `len` bytes to `peer`, before the call returns.
+    check(i64::from(unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_PEERCRED, out, &raw mut len) }))?;
+    Ok(peer.pid)
+}
+
 /// Rejects a length above `RLIMIT_FSIZE`. Requesting it would raise SIGXFSZ, which kills the
 /// process.
 fn check_file_limit(len: u64) -> io::Result<()> {

@@ -115,6 +115,14 @@ impl Stream {
         Some(DetachedStream { socket, local, peer })
     }
 
+    /// A descriptor that becomes readable when the process that has connected this Unix socket exits.
+    /// `None` if that is this process, or one that it cannot see.
+    pub fn peer_process(&self) -> io::Result<Option<std::os::fd::OwnedFd>> {
+        use rustix::process::{Pid, PidfdFlags, getpid, pidfd_open};
+        let pid = Pid::from_raw(crate::host::sys::peer_pid(std::os::fd::AsFd::as_fd(&*self.socket))?);
+        Ok(pid.filter(|pid| *pid != getpid()).map(|pid| pidfd_open(pid, PidfdFlags::empty())).transpose()?)
+    }
+
     pub fn local(&self) -> &Address {
         &self.local
     }
