@@ -452,6 +452,15 @@ enum corering_scan_flags
      * memory. Only END then marks the end of the scan.
      */
     CORERING_SCAN_SHORT_FILLS = 32,
+    /**
+     * Fail with INVALID_ARGUMENT unless `upper` or a non-empty `prefix` ends the range. Set it for
+     * range deletes: a null pointer, as an empty `std::vector` gives, otherwise means "no bound".
+     */
+    CORERING_SCAN_BOUNDED = 64,
+    /**
+     * A range delete may cover the whole keyspace. Without this flag it does so too, but logs a warning.
+     */
+    CORERING_SCAN_ALL_KEYS = 128,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L
@@ -5480,7 +5489,8 @@ corering_status corering_batch_commit_results(struct corering_batch *batch,
 /**
  * Deletes all keys of a range, atomically on all shards. The time does not depend on the number of
  * keys; compaction frees their space later. `range` gives the keyspace, bounds and prefix as for a
- * scan, and must not have a limit, a snapshot or CORERING_SCAN_STRINGS_ONLY. `options` may be null;
+ * scan, and must not have a limit, a snapshot or CORERING_SCAN_STRINGS_ONLY. **A null bound is no
+ * bound**, so set CORERING_SCAN_BOUNDED unless you mean to delete to the end. `options` may be null;
  * its guards and durability apply. With several shards the call always waits for the disk.
  *
  * Owns: the caller keeps both options.
@@ -5741,8 +5751,8 @@ corering_status corering_key_session(struct corering_db *db,
 
 /**
  * Like `corering_get`, but without a copy: `data` points into a memtable, a mapped SSTable or the
- * block cache. Only a value that was modified in place (as by SETRANGE) is copied. The bytes have
- * no alignment and must not be written.
+ * block cache. Only a value of up to 1 KiB, or one that was modified in place (as by SETRANGE), is
+ * copied. The bytes have no alignment and must not be written.
  *
  * The bytes stay valid and unchanged until the value is freed, even if the key is overwritten or
  * the database is closed, reopened or destroyed. Until then the value keeps the memtables,

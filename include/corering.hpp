@@ -394,6 +394,8 @@ struct range {
     bool strings_only = false;
     /// Every value is empty.
     bool keys_only = false;
+    /// `erase_range` may cover the whole keyspace without logging a warning.
+    bool all_keys = false;
 
     /// The result borrows the bounds.
     inline corering_scan_options raw() const;

@@ -152,8 +152,13 @@ impl corering_scan_options {
         let known = CORERING_SCAN_REVERSE as u32
             | CORERING_SCAN_LOWER_EXCLUSIVE as u32
             | CORERING_SCAN_UPPER_INCLUSIVE as u32
+            | CORERING_SCAN_BOUNDED as u32
+            | CORERING_SCAN_ALL_KEYS as u32
             | SHORT_FILL_FLAGS;
         options::check_flags("flags", self.flags, known)?;
+        if self.has(CORERING_SCAN_BOUNDED) && self.upper.is_null() && self.prefix_len == 0 {
+            return Err(Failure::argument("CORERING_SCAN_BOUNDED is set, but upper is null and prefix_len is 0"));
+        }
         let has = |flag| self.has(flag);
         let limits = ScanLimits {
             lower: key_if_given(caller, self.lower, self.lower_len)?,

@@ -92,6 +92,11 @@ pub enum corering_scan_flags {
     /// `corering_iterator_fill` stops once it has read about 1 MiB, which bounds the iterator's
     /// memory. Only END then marks the end of the scan.
     CORERING_SCAN_SHORT_FILLS = 32,
+    /// Fail with INVALID_ARGUMENT unless `upper` or a non-empty `prefix` ends the range. Set it for
+    /// range deletes: a null pointer, as an empty `std::vector` gives, otherwise means "no bound".
+    CORERING_SCAN_BOUNDED = 64,
+    /// A range delete may cover the whole keyspace. Without this flag it does so too, but logs a warning.
+    CORERING_SCAN_ALL_KEYS = 128,
 }
 
 /// How a database is opened.

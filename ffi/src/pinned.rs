@@ -15,8 +15,8 @@ use crate::status::corering_status::{self, *};
 use crate::value::corering_value;
 
 /// Like `corering_get`, but without a copy: `data` points into a memtable, a mapped SSTable or the
-/// block cache. Only a value that was modified in place (as by SETRANGE) is copied. The bytes have
-/// no alignment and must not be written.
+/// block cache. Only a value of up to 1 KiB, or one that was modified in place (as by SETRANGE), is
+/// copied. The bytes have no alignment and must not be written.
 ///
 /// The bytes stay valid and unchanged until the value is freed, even if the key is overwritten or
 /// the database is closed, reopened or destroyed. Until then the value keeps the memtables,

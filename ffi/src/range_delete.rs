@@ -27,12 +27,21 @@ fn range_of(c: &Caller, raw: *const corering_scan_options, db: &Db) -> Result<Sc
     if options.limit != 0 || !options.snapshot.is_null() || options.has(CORERING_SCAN_STRINGS_ONLY) {
         return Err(Failure::argument("a range delete takes no limit, snapshot or CORERING_SCAN_STRINGS_ONLY"));
     }
-    options.range(c, db)
+    let range = options.range(c, db)?;
+    if options.upper.is_null() && options.lower_len + options.prefix_len == 0 && !options.has(CORERING_SCAN_ALL_KEYS) {
+        db.messages.warn(&format!(
+            "a range delete without bounds covers all of keyspace {}: set CORERING_SCAN_ALL_KEYS if that is intended, \
+             and CORERING_SCAN_BOUNDED to refuse it",
+            range.keyspace.0
+        ));
+    }
+    Ok(range)
 }
 
 /// Deletes all keys of a range, atomically on all shards. The time does not depend on the number of
 /// keys; compaction frees their space later. `range` gives the keyspace, bounds and prefix as for a
-/// scan, and must not have a limit, a snapshot or CORERING_SCAN_STRINGS_ONLY. `options` may be null;
+/// scan, and must not have a limit, a snapshot or CORERING_SCAN_STRINGS_ONLY. **A null bound is no
+/// bound**, so set CORERING_SCAN_BOUNDED unless you mean to delete to the end. `options` may be null;
 /// its guards and durability apply. With several shards the call always waits for the disk.
 ///
 /// Owns: the caller keeps both options.

@@ -64,7 +64,7 @@ inline corering_scan_options range::raw() const {
     raw.keyspace = keyspace;
     raw.flags = (reverse ? CORERING_SCAN_REVERSE : 0u) | (lower_exclusive ? CORERING_SCAN_LOWER_EXCLUSIVE : 0u) |
                 (upper_inclusive ? CORERING_SCAN_UPPER_INCLUSIVE : 0u) | (strings_only ? CORERING_SCAN_STRINGS_ONLY : 0u) |
-                (keys_only ? CORERING_SCAN_KEYS_ONLY : 0u);
+                (keys_only ? CORERING_SCAN_KEYS_ONLY : 0u) | (all_keys ? CORERING_SCAN_ALL_KEYS : 0u);
     const auto set = [](const std::optional<owned_bytes> &bound, const void *&data, std::size_t &len) {
         data = bound ? bound->data() : nullptr;
         len = bound ? bound->size() : 0;

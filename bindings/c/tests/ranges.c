@@ -73,6 +73,33 @@ static void ranges(void)
     CHECK(count(0, "") == 1);
 }
 
+/* Counts the warnings about range deletes that were logged since the last call. */
+static int warnings(void)
+{
+    corering_message message;
+    int found = 0;
+    while (corering_next_message(db, 0, &message) == CORERING_OK)
+        found += strstr(message.text, "without bounds") != NULL;
+    return found;
+}
+
+static void forgotten_bounds(void)
+{
+    corering_scan_options range = with_prefix(9, "a");
+    CHECK_OK(put(9, "b1"));
+    range.flags = CORERING_SCAN_BOUNDED;
+    CHECK_OK(corering_delete_range(db, &range, NULL, NULL));
+    range.prefix_len = 0;
+    CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_delete_range(db, &range, NULL, NULL));
+    CHECK(count(9, "") == 1 && warnings() == 0);
+    range.flags = 0;
+    CHECK_OK(corering_delete_range(db, &range, NULL, NULL));
+    CHECK(count(9, "") == 0 && warnings() == 1);
+    range.flags = CORERING_SCAN_ALL_KEYS;
+    CHECK_OK(corering_delete_range(db, &range, NULL, NULL));
+    CHECK(warnings() == 0);
+}
+
 static void keyspaces(void)
 {
     corering_scan_options range;
@@ -107,6 +134,7 @@ int main(int argc, char **argv)
 {
     db = open_db(argc > 1 ? argv[1] : ".", "ranges");
     ranges();
+    forgotten_bounds();
     keyspaces();
     CHECK_OK(corering_close(db));
     return 0;

@@ -140,6 +140,12 @@ impl Messages {
         self.0.pid != std::process::id()
     }
 
+    /// Queues a warning of a layer above the engine.
+    #[doc(hidden)]
+    pub fn warn(&self, text: &str) {
+        self.push(MessageLevel::Warning, text);
+    }
+
     pub(crate) fn push(&self, level: MessageLevel, text: &str) {
         if self.is_inherited() {
             return;

@@ -24,6 +24,9 @@ use crate::shard::read_view::live;
 /// of the read. Their memory and disk space is not freed until it is dropped.
 pub struct PinnedValue(Storage);
 
+/// Copying a value this short costs about as much as borrowing it, and keeps no memtable alive.
+const COPIED_LEN_MAX: usize = 1024;
+
 enum Storage {
     Borrowed {
         bytes: NonNull<[u8]>,
@@ -32,8 +35,8 @@ enum Storage {
         version: CommitTs,
         _state: Arc<ReadState>,
     },
-    /// A value that is stored in pieces has no contiguous bytes to borrow.
-    Assembled(Value),
+    /// A value that is short, or is stored in pieces and so has no contiguous bytes to borrow.
+    Owned(Value),
 }
 
 // SAFETY: the pointer is a shared borrow of immutable bytes of a `ReadState`, which is Send and Sync.
@@ -49,7 +52,7 @@ impl PinnedValue {
                 // SAFETY: the bytes were borrowed from `_state`, which neither moves nor drops.
                 ValueRef { bytes: unsafe { bytes.as_ref() }, kind, expiry, version }
             }
-            Storage::Assembled(ref value) => value.lend(),
+            Storage::Owned(ref value) => value.lend(),
         }
     }
 }
@@ -63,7 +66,7 @@ impl Deref for PinnedValue {
 }
 
 impl Client {
-    /// Like [`Client::get`], but borrows the value instead of copying it.
+    /// Like [`Client::get`], but borrows a value of more than 1 KiB instead of copying it.
     pub fn get_pinned(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<PinnedValue>> {
         let (state, at) = self.view_for_read(keyspace, key)?.latest();
         self.pin(&state, keyspace, key, at, || self.shared.clock.now())
@@ -90,7 +93,8 @@ impl Client {
         let Some(stored) = live(state.get(keyspace, key, at)?, now) else { return Ok(None) };
         let ValueRef { bytes, kind, expiry, version } = stored;
         Ok(Some(PinnedValue(match kind {
-            Kind::PIECES => Storage::Assembled(self.assemble_value(state, keyspace, key, stored)?),
+            Kind::PIECES => Storage::Owned(self.assemble_value(state, keyspace, key, stored)?),
+            _ if bytes.len() <= COPIED_LEN_MAX => Storage::Owned(stored.to_value()),
             _ => Storage::Borrowed { bytes: bytes.into(), kind, expiry, version, _state: Arc::clone(state) },
         })))
     }

@@ -316,3 +316,16 @@ fn a_multi_get_sees_all_of_a_commit_or_none() {
         }
     });
 }
+
+#[test]
+fn reused_segments_are_no_torn_tail_after_a_clean_close() {
+    let dir = tempfile::tempdir().unwrap();
+    for _ in 0..3 {
+        let engine = open(&dir);
+        assert!(!engine.report().to_string().contains("torn"), "{}", engine.report());
+        for n in 0..1500u32 {
+            engine.client().put(KS, &n.to_be_bytes(), &[7; 10_000], at_level(Durability::None)).wait().unwrap();
+        }
+        engine.close().unwrap();
+    }
+}

@@ -440,3 +440,69 @@ fn backward_steps_find_the_newest_version_at_every_edge_of_a_block() {
         }
     }
 }
+
+/// Each step takes the first key of a range with a new cursor, beside writes that bring keys back.
+#[test]
+fn a_transaction_that_drains_ranges_agrees_with_a_map() {
+    let dir = TempDir::new().unwrap();
+    let engine = open(&dir, 2, Compression::None);
+    let client = engine.client();
+    let stored = std::collections::BTreeSet::from_iter((0..KEYS).step_by(3).map(key));
+    stored.iter().for_each(|key| _ = client.put(KS, key, b"1", WriteOptions::default()).wait().unwrap());
+    for seed in 0..20 {
+        let (mut rng, mut tx, mut model) = (Rng::stream(seed, "drain"), begin(&client), stored.clone());
+        let bounds =
+            [Bound::Unbounded, Bound::Included(key(100)), Bound::Excluded(key(150)), Bound::Included(key(180))];
+        let mut saved = (tx.savepoint().unwrap(), model.clone());
+        for step in 0..300 {
+            let other = key(if rng.one_in(2) { 90 + rng.below(100) } else { rng.below(KEYS) });
+            match rng.below(40) {
+                0 => _ = (tx.put(KS, &other, b"1").unwrap(), model.insert(other)),
+                1 => _ = (tx.incr(KS, &other, 1).unwrap(), model.insert(other)),
+                2 => saved = (tx.savepoint().unwrap(), model.clone()),
+                3 => (_, model) = (tx.rollback_to(saved.0).unwrap(), saved.1.clone()),
+                _ => {
+                    let (lower, upper) = (rng.pick(&bounds[..3]).clone(), bounds[3 * rng.index(2)].clone());
+                    let range = ScanRange { keyspace: KS, lower, upper, reverse: rng.one_in(2) };
+                    let mut keys = model.range((range.lower.clone(), range.upper.clone()));
+                    let expected = if range.reverse { keys.next_back() } else { keys.next() }.cloned();
+                    let mut cursor = tx.cursor(range).unwrap();
+                    let found = cursor.next(&mut tx).unwrap().map(|(key, _)| key.to_vec());
+                    assert_eq!(found, expected, "seed {seed}, step {step}");
+                    found.iter().for_each(|key| _ = (tx.delete(KS, key).unwrap(), model.remove(key)));
+                }
+            }
+        }
+    }
+}
+
+/// In quadratic time, this would outlast the transaction's timeout many times over.
+#[test]
+fn a_transaction_drains_many_keys() {
+    let dir = TempDir::new().unwrap();
+    let (engine, mut batch) = (open(&dir, 2, Compression::None), WriteBatch::default());
+    let client = engine.client();
+    (0..50_000u32).for_each(|n| _ = batch.put(KS, &n.to_be_bytes(), b""));
+    client.write_batch(batch, WriteOptions::default()).wait().unwrap();
+    let mut tx = client.begin(TransactionOptions { timeout: Duration::from_secs(300), ..Default::default() }).unwrap();
+    for n in 0..50_000u32 {
+        let mut cursor = tx.cursor(ScanRange::all(KS)).unwrap();
+        assert_eq!(cursor.next(&mut tx).unwrap().unwrap().0, n.to_be_bytes());
+        tx.delete(KS, &n.to_be_bytes()).unwrap();
+    }
+    tx.commit().wait().unwrap();
+    assert_eq!(client.count(ScanRange::all(KS)).unwrap(), 0);
+}
+
+#[test]
+fn a_transaction_does_not_see_its_own_expired_put() {
+    let dir = TempDir::new().unwrap();
+    let engine = open(&dir, 1, Compression::None);
+    engine.client().put(KS, b"n", b"9", WriteOptions::default()).wait().unwrap();
+    let mut tx = begin(&engine.client());
+    tx.put_full(KS, b"n", b"5", Kind::BYTES, Expiry::at_ms(1000)).unwrap();
+    let mut cursor = tx.cursor(ScanRange::all(KS)).unwrap();
+    assert!(tx.get(KS, b"n").unwrap().is_none() && cursor.next(&mut tx).unwrap().is_none());
+    tx.incr(KS, b"n", 1).unwrap();
+    assert_eq!(tx.get(KS, b"n").unwrap().unwrap().bytes, b"1");
+}

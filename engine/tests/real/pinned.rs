@@ -50,6 +50,15 @@ fn a_pinned_value_is_not_copied_and_outlives_its_database_and_its_file() {
 }
 
 #[test]
+fn a_short_pinned_value_is_a_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path(), Compression::None);
+    put(&engine, b"key", b"12345678");
+    let [one, other] = [(); 2].map(|()| engine.client().get_pinned(KS, b"key").unwrap().unwrap());
+    assert!(*one == *b"12345678" && one.as_ptr() != other.as_ptr());
+}
+
+#[test]
 fn a_table_that_no_other_open_maps_is_still_truncated_before_its_removal() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), Compression::None);

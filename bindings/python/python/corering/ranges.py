@@ -62,6 +62,7 @@ def range_options(
         | (lib.CORERING_SCAN_STRINGS_ONLY if strings_only else 0)
         | (lib.CORERING_SCAN_KEYS_ONLY if keys_only else 0)
         | lib.CORERING_SCAN_SHORT_FILLS
+        | lib.CORERING_SCAN_ALL_KEYS
     )
     kept: list[Any] = []
     for name, bound in (("prefix", prefix), ("lower", lower), ("upper", upper)):

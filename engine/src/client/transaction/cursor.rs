@@ -138,10 +138,9 @@ impl TransactionCursor {
             self.stored.hide(tx.deleted_ranges.index.clone().unwrap_or_default());
             (self.range_deletes, self.stored_direction) = (tx.deleted_ranges.changes, None);
         }
-        if self.ended.is_some() || self.stored_direction != Some(direction) {
-            self.start(tx, direction)?;
-        }
-        self.own = self.next_own(tx, direction)?;
+        let is_start = self.ended.is_some() || self.stored_direction != Some(direction);
+        let origin = if is_start { self.start(tx, direction)? } else { None };
+        self.own = self.next_own(tx, direction, origin)?;
         let row = match &self.own {
             Some((key, value)) => Some((&key[..], value.lend())),
             None if self.keys_only => self.stored.next_key()?,
@@ -161,8 +160,9 @@ impl TransactionCursor {
         Ok(row)
     }
 
-    /// Prepares the first step after a seek, after a change of direction, or into the range.
-    fn start(&mut self, tx: &mut Transaction, direction: Direction) -> Result<()> {
+    /// Prepares the first step after a seek, after a change of direction, or into the range. Returns
+    /// where it starts, if the transaction has writes that it may have to skip.
+    fn start(&mut self, tx: &mut Transaction, direction: Direction) -> Result<Option<Bound<Vec<u8>>>> {
         let from = if self.ended.is_some() { Bound::Unbounded } else { self.from.as_ref().map(|(_, key)| &key[..]) };
         let from = self.range.clamp(direction, from);
         if self.read.is_none() && !tx.options.read_only {
@@ -170,17 +170,26 @@ impl TransactionCursor {
             self.read = Some(tx.scans.len());
             tx.scans.push(empty_range_at(self.range.keyspace, direction, from));
         }
-        if self.stored_direction.take() != Some(direction) {
+        let (keyspace, origin) = (self.range.keyspace, (!tx.writes.is_empty()).then(|| from.map(<[u8]>::to_vec)));
+        let skipped = tx.emptied.last_key(keyspace, direction, from).filter(|key| self.range.contains(keyspace, key));
+        let from = skipped.map_or(from, Bound::Excluded);
+        if self.stored_direction.take() != Some(direction) || skipped.is_some() {
             self.stored.restart(direction, from)?;
         }
-        self.from = from.map(|key| (self.range.keyspace, key.to_vec()));
+        self.from = from.map(|key| (keyspace, key.to_vec()));
         (self.ended, self.stored_direction) = (None, Some(direction));
-        Ok(())
+        Ok(origin)
     }
 
     /// Moves to the transaction's next put, unless a stored entry comes first. Skips the stored
-    /// entries that its writes replace.
-    fn next_own(&mut self, tx: &mut Transaction, direction: Direction) -> Result<Option<(Vec<u8>, Value)>> {
+    /// entries that its writes replace, and remembers that if the cursor has just started at `origin`.
+    fn next_own(
+        &mut self,
+        tx: &mut Transaction,
+        direction: Direction,
+        origin: Option<Bound<Vec<u8>>>,
+    ) -> Result<Option<(Vec<u8>, Value)>> {
+        let (mut found, mut has_skipped) = (None, false);
         loop {
             if !tx.deferred.is_empty() {
                 self.preview_next(tx, direction)?;
@@ -193,13 +202,18 @@ impl TransactionCursor {
             if order == Some(Ordering::Less) {
                 break;
             }
-            set_excluded(&mut self.from, self.range.keyspace, key);
-            if let Some(value) = write.to_value() {
-                let value = if self.keys_only { Value { bytes: Vec::new(), ..value } } else { value };
-                return Ok(Some((key.to_vec(), value)));
+            if let Some(value) = tx.value_of(write) {
+                // The step then moves `from` past it.
+                found = Some((key.to_vec(), if self.keys_only { Value { bytes: Vec::new(), ..value } } else { value }));
+                break;
             }
+            set_excluded(&mut self.from, self.range.keyspace, key);
+            has_skipped = true;
         }
-        Ok(None)
+        if let (Some(origin), Bound::Excluded((keyspace, last)), true) = (origin, &self.from, has_skipped) {
+            tx.emptied.record(*keyspace, direction, origin, last.clone());
+        }
+        Ok(found)
     }
 
     /// If the next key has blind updates, makes their result visible among the writes.

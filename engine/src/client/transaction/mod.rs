@@ -5,6 +5,7 @@
 //! only if its reads are still valid.
 
 pub(super) mod cursor;
+mod emptied;
 mod parts;
 mod range_deletes;
 mod reads;
@@ -163,6 +164,7 @@ pub struct Transaction {
     writes: BTreeMap<Key, TxWrite>,
     deferred: DeferredOps,
     deleted_ranges: range_deletes::DeletedRanges,
+    emptied: emptied::EmptiedRanges,
     /// Created on first use.
     results: Option<UpdateResults>,
     /// Total bytes of the keys in `reads`.
@@ -207,6 +209,7 @@ impl Client {
             writes: BTreeMap::new(),
             deferred: DeferredOps::default(),
             deleted_ranges: Default::default(),
+            emptied: Default::default(),
             results: None,
             read_bytes: 0,
             write_bytes: 0,

@@ -203,6 +203,11 @@ impl Transaction {
     /// Returns the transaction's own write to a key, if there is one.
     fn own_write(&self, keyspace: Keyspace, key: &[u8]) -> Option<Option<Value>> {
         let written = if self.writes.is_empty() { None } else { self.writes.get(&(keyspace, key.to_vec())) };
-        written.map(TxWrite::to_value).or_else(|| self.deleted_ranges.covers(keyspace, key).then_some(None))
+        written.map(|write| self.value_of(write)).or_else(|| self.deleted_ranges.covers(keyspace, key).then_some(None))
+    }
+
+    /// A buffered put expires by the clock, as it does for the blind updates of the commit.
+    pub(super) fn value_of(&self, write: &TxWrite) -> Option<Value> {
+        write.to_value().filter(|value| value.expiry.is_never() || !value.expiry.is_past(self.wall_ms()))
     }
 }

@@ -27,6 +27,7 @@ impl Transaction {
         self.check()?;
         let at = self.savepoint_at(savepoint)?;
         self.drop_previews();
+        self.emptied = Default::default();
         self.deferred.roll_back_to(savepoint);
         self.deleted_ranges.roll_back_to(savepoint.0);
         // Undo the newest first.

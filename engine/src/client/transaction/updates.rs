@@ -191,6 +191,7 @@ impl Transaction {
     /// Adds an operation to the list, after the buffered write of its key.
     pub(super) fn defer(&mut self, op: Deferred) -> Result<()> {
         let key = op.key().map(|(keyspace, key)| (keyspace, key.to_vec()));
+        key.iter().for_each(|(keyspace, key)| self.emptied.note_put(*keyspace, key));
         let preview = key.as_ref().and_then(|key| self.take_preview(key));
         let undo = self.savepoints.last_mut().map(|(_, undo)| undo);
         let earlier = key.as_ref().and_then(|key| Some((key, self.writes.get(key)?)));

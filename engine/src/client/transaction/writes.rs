@@ -90,6 +90,9 @@ impl Transaction {
         if !self.deferred.is_empty() {
             self.take_preview(&full_key);
         }
+        if matches!(write, TxWrite::Put { .. }) {
+            self.emptied.note_put(keyspace, key);
+        }
         let before = self.writes.get(&full_key);
         let used = self.write_bytes - before.map_or(0, |before| before.bytes(key)) + write.bytes(key);
         // The replaced write is saved once per savepoint.

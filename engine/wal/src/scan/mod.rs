@@ -240,6 +240,8 @@ impl LogScanner<'_> {
                     unconfirmed.clear();
                 }
                 ScanAction::End => break,
+                // A reused segment has old bytes here. Without any newer batch, nothing was torn.
+                ScanAction::Truncate if position == self.bounds.from && to_clear.is_empty() => break,
                 ScanAction::Truncate => {
                     let offset = current.segment.file_offset(position);
                     report.cut = Some((current.segment.file.path().to_path_buf(), offset, to_clear.len() as u64));
