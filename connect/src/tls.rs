@@ -71,14 +71,20 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     if found.is_empty() { Err("it holds no certificate".into()) } else { Ok(found) }
 }
 
+/// The distribution's CAs, and those of the file that `SSL_CERT_FILE` names.
+fn system_certificates() -> Option<Vec<CertificateDer<'static>>> {
+    let bundle = SYSTEM_BUNDLES.into_iter().find_map(|path| certificates(Path::new(path)).ok());
+    let named = std::env::var_os("SSL_CERT_FILE").and_then(|path| certificates(path.as_ref()).ok());
+    bundle.into_iter().chain(named).reduce(|all, more| [all, more].concat())
+}
+
 /// Starts a configuration that trusts the given certificates, or else the system's CAs.
 pub fn trusting(
     given: Option<Vec<CertificateDer<'static>>>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
-    let system = || SYSTEM_BUNDLES.into_iter().find_map(|path| certificates(Path::new(path)).ok());
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(
-        given.clone().or_else(system).ok_or("none is given, and no system CA bundle was found")?,
+        given.clone().or_else(system_certificates).ok_or("none is given, and no system CA bundle was found")?,
     );
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let standard = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build();

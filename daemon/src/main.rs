@@ -58,9 +58,10 @@ fn main() {
 
 fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
     let file = matches.get_one::<PathBuf>("config").cloned();
-    let config::LoadedSettings { mut settings, warnings } =
+    let config::LoadedSettings { mut settings, mut warnings } =
         config::load(file.as_deref(), utf8_variables(), cli::flags_given(matches)).map_err(Failure::usage)?;
     settings.load_encryption_key()?;
+    warnings.extend(settings.key_warnings());
     if matches.get_flag("check") {
         // Warnings first: they may explain an error.
         warnings.iter().try_for_each(|warning| exit::print(format_args!("warning: {warning}\n")))?;

@@ -279,7 +279,7 @@ pub fn join(
                 }
                 None => {
                     let algorithm = algorithm_of(&reply)?;
-                    dir.adopt_data_key(&reply)?;
+                    dir.adopt_data_key(&reply).inspect_err(|_| forget_attempt(dir, &identity))?;
                     let member =
                         apply_join_reply(&mut identity, &reply, addresses, &tls, &stream).ok_or_else(|| {
                             Failure::new(exit::DISK, "cannot parse the leader's reply to the join request")
@@ -309,6 +309,7 @@ pub fn join(
                 }
             },
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                forget_attempt(dir, &identity);
                 return Err(Failure::usage(format!("join: {error}")));
             }
             Err(error) => {
@@ -331,6 +332,14 @@ pub fn join(
         if should_stop() {
             return Ok(false);
         }
+    }
+}
+
+/// After a refused first join: removes what would tie the directory to this attempt's encryption key.
+fn forget_attempt(dir: &NodeDir, identity: &NodeIdentity) {
+    if identity.peers.is_empty() && identity.share.is_none() {
+        // If this fails, the next start names the key that does not fit.
+        let _ = [NODE_FILE, KEYRING_FILE].map(|name| std::fs::remove_file(dir.join(name)));
     }
 }
 

@@ -115,6 +115,8 @@ pub struct Node {
     transfers: Mutex<Vec<(NodeId, String, Weak<SnapshotTransfer>)>>,
     this: Weak<Node>,
     pub machine: Arc<Machine>,
+    /// The master key, for the process that continues this one.
+    pub(crate) key: Option<corering_engine::EncryptionKey>,
     signals: Arc<NodeSignals>,
     /// A client of the engine, while this process serves clients.
     client: Mutex<Option<Client>>,
@@ -148,7 +150,7 @@ impl Node {
     pub fn start(config: NodeConfig) -> Result<Arc<Node>, Failure> {
         let NodeConfig { dir, options, failover, leases, voter_count, shared_secret, allows_chaos, access, control } =
             config;
-        let own_control = control.clone();
+        let (own_control, key) = (control.clone(), dir.key().cloned());
         let (lock, identity) = NodeIdentity::lock_and_load(&dir)?;
         let saved_catalog = Arc::clone(&identity.catalog);
         let peer_directory = Arc::new(PeerDirectory::new(lock, identity, access)?);
@@ -223,6 +225,7 @@ impl Node {
             links,
             root_reads: reads,
             shared_secret,
+            key,
             failover,
             chaos,
             operator_lock: Mutex::default(),

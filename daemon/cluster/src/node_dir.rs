@@ -21,10 +21,8 @@ use serde_json::{Value, json};
 use super::directory_lock::DirectoryLock;
 use super::identity::{hex, unhex};
 
-const NEEDS_KEY: &str =
-    "the cluster is encrypted: start this node with an empty directory and the same encryption-key-file";
-const NOT_ENCRYPTED: &str =
-    "the cluster is not encrypted: start this node with an empty directory and no encryption key";
+const NEEDS_KEY: &str = "the cluster is encrypted: start this node with the same encryption-key-file";
+const NOT_ENCRYPTED: &str = "the cluster is not encrypted: start this node without an encryption key";
 
 #[derive(Clone)]
 pub struct NodeDir {
@@ -47,6 +45,10 @@ impl NodeDir {
 
     pub fn of(settings: &Settings) -> NodeDir {
         NodeDir::new(&settings.dir, settings.encryption_key.clone())
+    }
+
+    pub(crate) fn key(&self) -> Option<&EncryptionKey> {
+        self.key.as_ref()
     }
 
     pub(crate) fn is_encrypted(&self) -> bool {
@@ -105,9 +107,7 @@ impl NodeDir {
         let keyring = reply["keyring"].as_str().and_then(unhex).and_then(|bytes| Keyring::decode(&bytes).ok());
         let keyring = keyring.ok_or_else(|| Failure::usage(format!("join: {NOT_ENCRYPTED}")))?;
         encryption::adopt_data_key(&self.machine()?, key, &keyring).map_err(|error| match error.is_wrong_key() {
-            true => {
-                Failure::usage(format!("join: {error}: start this node with the leader's key and an empty directory"))
-            }
+            true => Failure::usage(format!("join: {error}: start this node with the leader's key")),
             false => error.into(),
         })
     }

@@ -2,6 +2,7 @@
 //!
 //! Does not: invalidate tracked or watched keys. An eviction is a delete, which does both.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use corering_engine::eviction::{CacheServer, EvictionListener};
@@ -55,6 +56,14 @@ pub fn database_caches(client: &Client) -> Result<Vec<DatabaseCache>, Error> {
     Ok(caches)
 }
 
+fn warn_of_unlimited_keyspaces(client: &Client) {
+    let named = client.keyspaces().unwrap_or_default();
+    if let Some((name, _)) = named.iter().find(|(_, keyspace)| client.cache_limit(*keyspace).is_none()) {
+        let name = name.escape_ascii();
+        tracing::warn!("maxmemory does not cover named keyspaces such as \"{name}\"; CACHE.LIMIT takes their names");
+    }
+}
+
 struct EventPublisher(Weak<KeyspaceServices>);
 
 impl EvictionListener for EventPublisher {
@@ -74,17 +83,29 @@ impl EvictionListener for EventPublisher {
 }
 
 impl KeyspaceServices {
+    /// Like a Redis replica, a server that follows a source ignores `maxmemory`, or its copy would differ.
+    pub fn set_following(self: &Arc<Self>, client: &Client, follows_source: bool) {
+        self.follows_source.store(follows_source, Ordering::Release);
+        self.configure_eviction(client);
+    }
+
     /// Passes the current settings to the engine, if they have changed.
     pub fn configure_eviction(self: &Arc<Self>, client: &Client) {
         let mut applied = self.eviction_settings.lock();
         let settings = self.settings();
-        let (shared_limit, durability) = (shared_limit(&settings, client), settings.durability);
+        let shared_limit = shared_limit(&settings, client).filter(|_| !self.follows_source.load(Ordering::Acquire));
+        let durability = settings.durability;
         if *applied == Some((shared_limit, durability)) {
             return;
         }
         let listener = Arc::new(EventPublisher(Arc::downgrade(self)));
         match client.serve_caches(CacheServer { shared_limit, shared_keyspaces: 0..DATABASES, durability, listener }) {
-            Ok(()) => *applied = Some((shared_limit, durability)),
+            Ok(()) => {
+                *applied = Some((shared_limit, durability));
+                if settings.maxmemory > 0 {
+                    warn_of_unlimited_keyspaces(client);
+                }
+            }
             Err(error) => {
                 tracing::warn!(error.message = %error, "cannot read the cache limits; maxmemory is not applied")
             }

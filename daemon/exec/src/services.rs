@@ -65,6 +65,7 @@ pub struct KeyspaceServices {
     pub field_expiry: FieldExpiry,
     /// The shared limit and the durability level that eviction uses.
     pub(crate) eviction_settings: Mutex<Option<(Option<CacheLimit>, Durability)>>,
+    pub(crate) follows_source: std::sync::atomic::AtomicBool,
     started: Instant,
     stopping: AtomicBool,
 }
@@ -102,6 +103,7 @@ impl KeyspaceServices {
             ages: KeyAges::default(),
             field_expiry: FieldExpiry::new(memory / 16),
             eviction_settings: Mutex::default(),
+            follows_source: false.into(),
             started,
             stopping: AtomicBool::new(false),
         }

@@ -27,7 +27,8 @@ pub enum Origin {
 #[inline(always)]
 pub fn admit(session: &Session, entry: &CommandEntry, request: Request<'_>, origin: Origin) -> CommandResult {
     // Fast path, taken by almost all requests.
-    if !matches!(entry.command.group, CommandGroup::Lock | CommandGroup::Pubsub)
+    let group = entry.command.group;
+    if (group != CommandGroup::Lock && (group != CommandGroup::Pubsub || !sentinel::is_own_event(request)))
         && origin == Origin::Request
         && !session.is_observed()
         && !session.shared().replica.is_active()

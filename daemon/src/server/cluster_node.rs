@@ -3,7 +3,6 @@
 //! Guards: client connections outlive every change of role. Only the leader's engine executes writes.
 
 use std::net::SocketAddr;
-use std::os::unix::process::CommandExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -138,8 +137,8 @@ pub fn run(program: &mut ProcessState) -> Result<(), Failure> {
 }
 
 /// Replaces this process with a new instance of the program. Returns only on failure.
-fn restart_process() -> Failure {
-    let error = chaos::process::this_program().args(std::env::args_os().skip(1)).exec();
+fn restart_process(settings: &Settings) -> Failure {
+    let error = chaos::process::continue_as(&mut chaos::process::this_program(), settings.encryption_key.as_ref());
     Failure::new(exit::UNSUPPORTED, format!("this node must be restarted, and cannot restart itself: {error}"))
 }
 
@@ -232,7 +231,7 @@ impl NodeLoop<'_> {
                     );
                     self.node.mark_for_rebuild()?;
                     self.backups = None;
-                    return Err(restart_process());
+                    return Err(restart_process(&self.program.settings));
                 }
                 Ok(ControlEvent::CreateCluster(reply, ..)) => drop(reply.send(Err(ALREADY_A_NODE.to_owned()))),
                 // Stale events from an earlier term as leader.

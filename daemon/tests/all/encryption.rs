@@ -125,7 +125,6 @@ fn a_cluster_stores_no_plaintext_through_rotation_rebuild_and_failover() {
     let invitation = cluster.invitation("start");
     for (flags, reason) in [(&[][..], "the cluster is encrypted"), (&[FLAG, &new], "another key")] {
         assert_refused(cluster.try_start(1, &[&["--join", &invitation], flags].concat()), reason);
-        std::fs::remove_dir_all(cluster.dir(1)).unwrap();
     }
     (1..NODES).for_each(|node| cluster.start(node, &[FLAG, &old, "--join", &invitation]));
     cluster.await_voters(NODES);
@@ -171,6 +170,76 @@ fn a_node_with_a_key_cannot_join_a_plain_cluster() {
     let invitation = cluster.invitation("start");
     assert_refused(cluster.try_start(1, &[FLAG, &key, "--join", &invitation]), "the cluster is not encrypted");
     assert!(leaks(cluster.dir(0)).contains("node-0/node"));
+    cluster.start(1, &["--join", &invitation]);
+}
+
+#[test]
+fn a_node_that_restarts_itself_does_not_read_its_key_again() {
+    let home = tempfile::tempdir().unwrap();
+    let (key, mut cluster) = (new_key(home.path(), "some.key"), Cluster::unstarted(&["--chaos", "yes"]));
+    cluster.start(0, &[FLAG, &key]);
+    let invitation = cluster.invitation("start");
+    (1..NODES).for_each(|node| cluster.start(node, &[FLAG, &key, "--join", &invitation]));
+    cluster.await_voters(NODES);
+    cluster.stop(2);
+    // A copy of a replica is rebuilt, by a new instance of the program.
+    let (original, pipe) = (cluster.dir(2).with_extension("old"), text(&home.path().join("pipe")));
+    std::fs::rename(cluster.dir(2), &original).unwrap();
+    assert!(Command::new("cp").arg("-a").args([original, cluster.dir(2)]).status().unwrap().success());
+    assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    let (path, contents) = (pipe.clone(), std::fs::read(&key).unwrap());
+    std::thread::spawn(move || std::fs::write(path, contents));
+    cluster.start(2, &[FLAG, &pipe]);
+    let starts = |cluster: &Cluster| cluster.nodes[2].as_ref().unwrap().log_text().matches("ready on").count();
+    until("the node is rebuilt", || cluster.nodes[2].as_ref().unwrap().log_text().contains("rebuilding it"));
+    until("it votes again", || cluster.run(&["cluster"]).is_ok_and(|it| it.contains("1 of 3 voters can fail")));
+    let before = starts(&cluster);
+    let kill = ["chaos", "kill", "--node", "2", "--count", "1", "--for", "1ms"];
+    until("the node is killed", || cluster.run(&kill).is_ok());
+    until("it is back", || starts(&cluster) > before);
+}
+
+#[test]
+fn a_key_that_is_easy_to_guess_or_to_steal_draws_a_warning() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let home = tempfile::tempdir().unwrap();
+    let (random, dir) = (std::fs::read(new_key(home.path(), "some.key")).unwrap(), home.path().join("data"));
+    std::fs::create_dir(&dir).unwrap();
+    for (name, contents, mode, warning) in [
+        ("key", &random[..], 0o640, ""),
+        ("key", b"the quick brown fox jumps over!\n", 0o600, "is not random"),
+        ("key", &[0; 32], 0o600, "is not random"),
+        ("key", &random, 0o644, "is open to all users"),
+        ("data/key", &random, 0o600, "is in the data directory"),
+    ] {
+        let path = home.path().join(name);
+        std::fs::write(&path, contents).unwrap();
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
+        let said = String::from_utf8(corering(&["serve", "--check", "--dir", &text(&dir), FLAG, &text(&path)]).stdout)
+            .unwrap();
+        assert!(said.contains(warning) && said.contains("warning") != warning.is_empty(), "{warning}: {said}");
+    }
+}
+
+#[test]
+fn a_hard_linked_backup_keeps_its_key_and_a_lost_keyring_is_named() {
+    let home = tempfile::tempdir().unwrap();
+    let [old, new] = ["old.key", "new.key"].map(|name| new_key(home.path(), name));
+    let [dir, backup, first, second, saved] =
+        ["data", "backup", "1", "2", "saved"].map(|it| text(&home.path().join(it)));
+    let link = |to: &str| assert!(Command::new("cp").args(["-al", &backup, to]).status().unwrap().success());
+    assert!(Server::start_in(dir.as_ref(), &[FLAG, &old]).stop().success());
+    run(&["backup", &dir, &backup, FLAG, &old]);
+    link(&first);
+    run(&["encryption", "rotate", &dir, "--old-key-file", &old, "--new-key-file", &new]);
+    run(&["backup", &dir, &backup, FLAG, &new]);
+    link(&second);
+    run(&["encryption", "rotate", &backup, "--old-key-file", &new, "--new-key-file", &old]);
+    for (generation, key) in [(&first, &old), (&second, &new), (&backup, &old)] {
+        run(&["check", generation, FLAG, key]);
+    }
+    std::fs::remove_file(Path::new(&dir).join("keyring")).unwrap();
+    refuse(&["salvage", &dir, &saved], "`keyring` is missing");
 }
 
 #[test]

@@ -193,8 +193,13 @@ fn the_statistics_include_named_keyspaces() {
     let pages = engine.client().keyspace("pages").wait().unwrap();
     let limit = CacheLimit { bytes: 5000, policy: EvictionPolicy::AllKeysLfu };
     engine.client().set_cache_limit(pages, Some(limit)).wait().unwrap();
+    engine.client().keyspace("images").wait().unwrap();
     engine.close().unwrap();
-    let server = Server::start_in(&home.path().join("data"), &[]);
+    let server = Server::start_in(&home.path().join("data"), &["--maxmemory", "1mb"]);
+    assert!(server.log_text().contains(r#"maxmemory does not cover named keyspaces such as "images""#));
+    server.client().ok("CACHE.LIMIT images 7000 allkeys-lru");
+    fails(&mut server.client(), "CACHE.LIMIT other 7000 allkeys-lru", "ERR");
     let printed = String::from_utf8(corering(&["cache", "--port", &server.port.to_string()]).stdout).unwrap();
-    assert!(printed.starts_with(&format!("db {} (pages): 0 of 5000 bytes", pages.0)), "{printed}");
+    assert!(printed.contains(&format!("db {} (pages): 0 of 5000 bytes", pages.0)), "{printed}");
+    assert!(printed.contains("(images): 0 of 7000 bytes"), "{printed}");
 }

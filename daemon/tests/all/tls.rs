@@ -371,3 +371,26 @@ fn a_node_without_a_leader_says_so_over_tls() {
         matches!(reply, Ok(Value::Error(text)) if text.starts_with(b"CLUSTERDOWN"))
     });
 }
+
+#[test]
+fn a_connection_of_tls_1_2_has_no_limit_on_its_records() {
+    let ca = TestCa::new();
+    let server = Server::start(&flags("yes", &ca.issue("server", "localhost")));
+    let client = ca.client_with_version(&TLS12, &server, "localhost", None).unwrap();
+    let Some(rustls::SupportedCipherSuite::Tls12(suite)) = client.stream.conn.negotiated_cipher_suite() else {
+        panic!()
+    };
+    assert_eq!(suite.common.confidentiality_limit, u64::MAX, "{suite:?}");
+}
+
+#[test]
+fn the_tools_trust_the_certificates_of_ssl_cert_file() {
+    let ca = TestCa::new();
+    let server = Server::standalone(&flags("yes", &ca.issue("server", "127.0.0.1")));
+    let connects = [ca.path("none"), ca.path("ca.crt")].map(|file| {
+        let mut tool = std::process::Command::new(env!("CARGO_BIN_EXE_corering"));
+        tool.args(["cache", "--tls", "--port", &server.port.to_string()]).env("SSL_CERT_FILE", file);
+        tool.output().unwrap().status.success()
+    });
+    assert_eq!(connects, [false, true]);
+}

@@ -8,10 +8,11 @@ pub mod der;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::ServerConfig;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::SingleCertAndKey;
+use rustls::{ServerConfig, SupportedCipherSuite};
 
 use crate::certificates::ClientVerifier;
 pub use crate::certificates::with_key as certified_key;
@@ -22,6 +23,17 @@ use corering_exec::config::{Settings, TlsMode};
 pub struct Tls {
     config: Arc<ServerConfig>,
     required: bool,
+}
+
+/// TLS 1.2 cannot change its keys, so a connection with AES-GCM ends after 2^24 records. ChaCha20 has no
+/// such limit, and comes first for that version.
+fn provider() -> CryptoProvider {
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+    provider.cipher_suites.sort_by_key(|suite| match suite {
+        SupportedCipherSuite::Tls12(suite) => suite.common.confidentiality_limit < u64::MAX,
+        SupportedCipherSuite::Tls13(_) => false,
+    });
+    provider
 }
 
 impl Tls {
@@ -38,7 +50,7 @@ impl Tls {
             (file("tls-cert-file", &settings.tls_cert_file)?, file("tls-key-file", &settings.tls_key_file)?);
         let key = PrivateKeyDer::from_pem_file(&key_file)
             .map_err(|error| format!("tls-key-file {}: {error}", redacted_path(&key_file)))?;
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let provider = Arc::new(provider());
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(|error| format!("tls: {error}"))?;
@@ -54,7 +66,8 @@ impl Tls {
         let certified = certified_key(chain, key, &provider).map_err(|error| {
             format!("tls-cert-file {} and tls-key-file {}: {error}", cert_file.display(), key_file.display())
         })?;
-        let config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
+        let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
+        config.ignore_client_order = true;
         Ok(Some(Tls { config: Arc::new(config), required: settings.tls == TlsMode::Yes }))
     }
 

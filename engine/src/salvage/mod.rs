@@ -246,6 +246,9 @@ fn identify_source(fs: Arc<dyn Fs>, losses: &mut Losses<'_>) -> Result<SourceDb>
             Superblock::decode(&bytes).map_err(|error| losses.add(&full_path, 0, error.to_string())).ok()
         }
         Ok(None) => None,
+        Err(error) if error.is_wrong_key() => {
+            return Err(Error::invalid(format!("{error}; its file `keyring` is missing too: copy it from a backup")));
+        }
         Err(error) => {
             losses.add_error(error, &full_path);
             None

@@ -93,7 +93,7 @@ pub(super) fn inject(node: &Arc<Node>, fault: &Fault) {
     }
     let result = match fault.kind {
         FaultKind::Stop => process::suspend(fault.duration).map_err(|error| error.to_string()),
-        FaultKind::Kill => Err(process::crash(fault.duration).to_string()),
+        FaultKind::Kill => Err(process::crash(fault.duration, node.key.as_ref()).to_string()),
         FaultKind::Partition | FaultKind::SlowDisk => {
             node.chaos.mark_local();
             Ok(())

@@ -9,6 +9,8 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use corering_engine::EncryptionKey;
+use corering_exec::config::key_file;
 use rustix::process::{Signal, getppid, kill_process};
 
 /// The subcommand that calls [`stop_parent`]. Arguments: milliseconds and the parent's process id.
@@ -62,8 +64,13 @@ pub fn stop_parent(duration: Duration, pid: i32) -> io::Result<()> {
 }
 
 /// Terminates all threads abruptly and restarts the node after `duration`. Returns only on failure.
-pub(super) fn crash(duration: Duration) -> io::Error {
-    helper_command(RESTART, duration).arg("--").args(std::env::args_os().skip(1)).exec()
+pub(super) fn crash(duration: Duration, key: Option<&EncryptionKey>) -> io::Error {
+    continue_as(helper_command(RESTART, duration).arg("--"), key)
+}
+
+/// Replaces this process by `command`, which gets its arguments and its key. Returns only on failure.
+pub fn continue_as(command: &mut Command, key: Option<&EncryptionKey>) -> io::Error {
+    key_file::hand_over(key, command).err().unwrap_or_else(|| command.args(std::env::args_os().skip(1)).exec())
 }
 
 /// Runs in the process after [`crash`]. Returns only if it cannot start the node.

@@ -14,10 +14,13 @@ use crate::connection::session::Session;
 pub const COMMANDS: &[Command] = &[
     Command::new("cache.limit", -3, CommandGroup::Server, "0.2.0", Handler::Async(limit))
         .flags(Flags::ADMIN.or(Flags::NOSCRIPT).or(Flags::NO_MULTI))
-        .usage("<db> (<bytes> <policy> | NONE)")
+        .usage("(<db> | <keyspace-name>) (<bytes> <policy> | NONE)")
         .complexity("O(N) where N is the size of a database that had no limit")
         .summary("Sets or removes the size limit and eviction policy of one database.")
-        .details("The limit is stored in the database, and replaces `maxmemory` for it. See [cache](cache.md)."),
+        .details(
+            "The limit is stored in the database, and replaces `maxmemory` for it. `maxmemory` does not cover the \
+            named keyspaces of the libraries. See [cache](cache.md).",
+        ),
     Command::new("cache.stats", 1, CommandGroup::Server, "0.2.0", Handler::Immediate(stats))
         .categories(Categories::READ.or(Categories::CACHE))
         .tips(&["nondeterministic_output"])
@@ -43,7 +46,8 @@ fn parse_limit(request: Request<'_>) -> Result<Option<CacheLimit>, CommandError>
 
 fn limit<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let (keyspace, limit) = (parse_database(request.arg(1))?, parse_limit(request)?);
+        let named = |error| session.client().find_keyspace(request.arg(1)).ok().flatten().ok_or(error);
+        let (keyspace, limit) = (parse_database(request.arg(1)).or_else(named)?, parse_limit(request)?);
         session.client().set_cache_limit(keyspace, limit).await?;
         let limit = limit.map_or_else(|| "none".to_owned(), |limit| format!("{} bytes, {}", limit.bytes, limit.policy));
         tracing::info!(client.address = %session.info().addr, "the cache limit of database {} is now {limit}", keyspace.0);

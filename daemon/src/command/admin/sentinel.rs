@@ -50,10 +50,16 @@ const SUBCOMMANDS: &[Command] = &[
 /// Sentinel clients connect to whatever address is published on `+switch-master`, so only the nodes
 /// may publish there.
 pub fn refuse_event(session: &Session, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
-    if entry.command.name == "publish" && request.arg(1) == b"+switch-master" && session.cluster().is_some() {
+    if entry.command.name == "publish" && is_own_event(request) && session.cluster().is_some() {
         return Err(CommandError::fixed("ERR only the cluster publishes on +switch-master"));
     }
     Ok(())
+}
+
+/// Whether a pub/sub command names the channel of failovers first.
+#[inline(never)]
+pub fn is_own_event(request: Request<'_>) -> bool {
+    request.get(1) == Some(b"+switch-master")
 }
 
 fn reply_with<'a>(

@@ -55,7 +55,8 @@ pub const COMMANDS: &[Command] = &[
     row("mq.msend", -3, Flags::WRITE, Handler::Batchable(send_many))
         .usage("<queue> <body> [<body> ...]")
         .complexity(PER_MESSAGE)
-        .summary("Sends up to 1,000 messages atomically and returns their ids."),
+        .summary("Sends up to 1,000 messages atomically and returns their ids.")
+        .details("It has no options: every argument after the name is a body. For options, use `MQ.SEND` in a `MULTI`."),
     poll_row("mq.receive", Handler::Batchable(receive))
         .summary("Returns up to `COUNT` messages (default 1), and hides them for the visibility timeout.")
         .details("Each message is an array: receipt, body, id, attempt, send time in Unix milliseconds, and ordering key or null. \
@@ -84,7 +85,8 @@ pub const COMMANDS: &[Command] = &[
     row("mq.rollback", 3, WRITES, Handler::Batchable(rollback))
         .usage("<queue> <transaction-id>")
         .summary("Discards a prepared message. Returns 1 if there was one, else 0.")
-        .details("The reply is `WRONGSTATE` if the transaction was committed."),
+        .details("The reply is `WRONGSTATE` if the transaction was committed. An unknown transaction is recorded as rolled \
+            back, so that its late `MQ.PREPARE` is refused; that creates the queue."),
     poll_row("mq.check", Handler::Keys(check))
         .summary("Returns prepared messages whose decision is overdue, and hides them from other checkers for the visibility timeout.")
         .details("Each is an array: transaction id, body, number of this check, and prepare time in Unix milliseconds. The options \
@@ -138,6 +140,10 @@ fn send<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
 }
 
 fn send_many<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let is_option = |word: &[u8]| ["DELAY", "DEDUP", "ORDER"].iter().any(|it| word.eq_ignore_ascii_case(it.as_bytes()));
+    if request.len() > 4 && is_option(request.arg(request.len() - 2)) {
+        tracing::warn!("MQ.MSEND has no options, and sends such words as messages; use MQ.SEND in a MULTI");
+    }
     let call = queue(request)?.send_many(request.skip(2).iter().map(NewMessage::new).collect())?;
     let ids = call.map(|all| all.iter().map(|sent| sent.id as i64).collect());
     let encode = encoder(ctx, |reply, ids| replies::list(reply, ids, |reply, id| reply.integer(id)));

@@ -4,7 +4,7 @@ use corering_engine::Client;
 use corering_engine::runtime::LocalFuture;
 use corering_engine::services::barrier::{Barrier, Verdict};
 use corering_engine::services::saga::{
-    Failure, Phase, Plan, Resume, Run, RunFilter, Saga, SagaStats, Step, Task, Unfinished,
+    Failure, Phase, Plan, Resume, Run, RunFilter, Saga, SagaStats, Started, Step, Task, Unfinished,
 };
 use corering_exec::cell::Response;
 use corering_exec::context::CommandContext;
@@ -31,11 +31,12 @@ const fn row(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> 
 
 pub const COMMANDS: &[Command] = &[
     row("saga.start", -5, WRITES, Handler::Batchable(start))
-        .usage("<saga> <input> [ID <run-id>] [TCC] [TIMEOUT <milliseconds>] [BACKOFF <milliseconds>] [MAXBACKOFF <milliseconds>] \
+        .usage("<saga> <input> [ID <run-id>] [NX] [TCC] [TIMEOUT <milliseconds>] [BACKOFF <milliseconds>] [MAXBACKOFF <milliseconds>] \
             [PARKAFTER <count>] [RETENTION <milliseconds>] STEP <name> [STEPTIMEOUT <milliseconds>] [ATTEMPTS <count>] \
             [STEP <name> [STEPTIMEOUT <milliseconds>] [ATTEMPTS <count>] ...]")
         .complexity("O(N) where N is the number of steps")
-        .summary("Starts a run and returns its id. If a run with the given `ID` exists, nothing is started."),
+        .summary("Starts a run and returns its id. If a run with the given `ID` exists, nothing is started.")
+        .details("With `NX`, the reply is then null, so that a repeated id can be told from a new run."),
     row("saga.claim", -2, Flags::WRITE.or(Flags::BLOCKING), Handler::Keys(claim))
         .categories(BLOCKING)
         .keys(READ_WRITE_NAME)
@@ -107,8 +108,8 @@ fn token(request: Request<'_>) -> Result<u64, CommandError> {
 fn start<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let (mut rest, default) = (request.skip(3), Plan::default());
     let names = ["ID", "TIMEOUT", "BACKOFF", "MAXBACKOFF", "PARKAFTER", "RETENTION"];
-    let ([id, timeout, backoff, backoff_max, park_after, retention], [is_tcc]) =
-        options::parse_front(&mut rest, names, ["TCC"])?;
+    let ([id, timeout, backoff, backoff_max, park_after, retention], [is_tcc, must_be_new]) =
+        options::parse_front(&mut rest, names, ["TCC", "NX"])?;
     let plan = Plan {
         is_tcc,
         steps: parse_steps(rest)?,
@@ -118,7 +119,11 @@ fn start<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         timeout: timeout.time()?,
         retention: retention.time()?.unwrap_or(default.retention),
     };
-    write(request, saga(request)?.start(id.value, &plan, request.arg(2))?, |started| Response::Bulk(started.id))
+    let respond: fn(Started) -> Response = match must_be_new {
+        true => |started| if started.is_duplicate { Response::Null } else { Response::Bulk(started.id) },
+        false => |started| Response::Bulk(started.id),
+    };
+    write(request, saga(request)?.start(id.value, &plan, request.arg(2))?, respond)
 }
 
 fn parse_steps(mut rest: Request<'_>) -> Result<Vec<Step>, CommandError> {

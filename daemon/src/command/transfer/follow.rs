@@ -91,6 +91,7 @@ pub fn promote(shared: &Arc<Shared>) -> Result<(), Failure> {
     client.hold_clock(None);
     *replica.status.lock() = None;
     replica.is_active.store(false, Ordering::Release);
+    shared.services.set_following(&client, false);
     tracing::info!("replication has ended; this server accepts writes");
     if was_incomplete {
         return Err(Failure::usage("replication ended before the snapshot was loaded; this server is now empty"));
@@ -102,6 +103,7 @@ fn spawn(shared: &Arc<Shared>, thread: &mut Option<JoinHandle<()>>, host: String
     tracing::info!("replicating {host} port {port}");
     *shared.replica.status.lock() = Some(LinkStatus { host: host.clone(), port, ..LinkStatus::default() });
     shared.replica.is_active.store(true, Ordering::Release);
+    shared.services.set_following(&shared.engine.client(), true);
     // These were admitted earlier, and could still write.
     let clients = shared.registry.all();
     let writers = clients.iter().filter(|client| client.has(ClientFlags::BLOCKED) || client.is_running("calls"));

@@ -51,11 +51,23 @@ impl<'t, S> Named<'t, S> {
     }
 }
 
+/// Whether a list of names goes on after `names`.
+fn is_partial(names: &[Vec<u8>], after: impl FnOnce(&[u8]) -> Option<Vec<Vec<u8>>>) -> bool {
+    names.get(COUNT_MAX - 1).and_then(|last| after(last)).is_some_and(|more| !more.is_empty())
+}
+
 pub fn write(client: &Client, text: &mut Exposition) {
     let names = client.queues(b"", COUNT_MAX).unwrap_or_default();
     write_queues(Named::new(text, "queue", &names, |name| client.queue_stats(&Queue::named(name).ok()?).ok()?));
+    let omits_queues = is_partial(&names, |last| client.queues(last, 1).ok());
     let names = client.sagas(b"", COUNT_MAX).unwrap_or_default();
+    let omits_sagas = is_partial(&names, |last| client.sagas(last, 1).ok());
     write_sagas(Named::new(text, "saga", &names, |name| client.saga_stats(&Saga::named(name).ok()?).ok()?));
+    let help = "Above 0 if there are more than 1,000 of this `kind`, so that metrics and alerts omit some.";
+    text.family("corering_services_omitted", GAUGE, help);
+    for (kind, omits) in [("queue", omits_queues), ("saga", omits_sagas)] {
+        text.sample("corering_services_omitted", &[("kind", kind)], u64::from(omits));
+    }
     let stats = client.refill_stats().unwrap_or_default();
     let help = "Refill leases `granted`, refills `filled` and `refused`, and stale values served (`stale_hit`).";
     text.family("corering_cache_refills_total", COUNTER, help);

@@ -92,3 +92,25 @@ fn a_barrier_skips_only_the_commands_after_it_and_warns_of_a_skipped_acknowledge
     crate::common::until("it is logged", || server.log_text().contains("queue MQ.ACK before the barrier"));
     check(client, &format!("MULTI => OK\n{ack} => QUEUED\n{barrier} => QUEUED\nEXEC => [* 0]\n{ack} => STALE *"));
 }
+
+#[test]
+fn a_metric_says_that_queues_are_omitted() {
+    let server = Server::standalone(&["--metrics", "127.0.0.1:0", "--durability", "none"]);
+    let client = &mut server.client();
+    for (queues, omitted) in [(0..1000, 0), (1000..1001, 1)] {
+        queues.for_each(|queue| _ = client.integer(&format!("MQ.SEND {queue} x")));
+        assert!(
+            scrape(metrics_port(&server)).contains(&format!("corering_services_omitted{{kind=\"queue\"}} {omitted}"))
+        );
+    }
+}
+
+#[test]
+fn a_repeated_start_and_an_option_of_msend_can_be_noticed() {
+    let server = Server::standalone(&[]);
+    let client = &mut server.client();
+    check(client, "SAGA.START order x ID 7 NX STEP pay => 7\nSAGA.START order y ID 7 STEP pay => 7");
+    assert_eq!(client.cmd("SAGA.START order y ID 7 NX STEP pay"), corering_resp::Value::Null);
+    assert_eq!(client.cmd("MQ.MSEND q x DELAY 5000").as_array().unwrap().len(), 3);
+    crate::common::until("the warning", || server.log_text().contains("MQ.MSEND has no options"));
+}

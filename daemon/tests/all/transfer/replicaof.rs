@@ -55,6 +55,22 @@ fn a_replica_follows_resumes_and_takes_over() {
 }
 
 #[test]
+fn maxmemory_applies_only_once_the_move_is_complete() {
+    let Some(redis) = start_redis(SERVERS[0], &[]) else { return };
+    let server = Server::standalone(&["--maxmemory", "100kb", "--maxmemory-policy", "allkeys-lru"]);
+    let (mut source, mut replica) = (redis.client(), server.client());
+    replica.ok(&format!("REPLICAOF 127.0.0.1 {}", redis.port));
+    for round in 0..2 {
+        (0..100).for_each(|number| source.ok(&format!("SET {round}:{number} {}", "x".repeat(5000))));
+        catch_up(&mut replica, &mut source);
+    }
+    assert_eq!(replica.integer("DBSIZE"), 200);
+    assert_eq!(replica.cmd("CACHE.STATS"), Value::Array(Vec::new()), "no limit is in force");
+    replica.ok("REPLICAOF NO ONE");
+    until("keys are evicted", || replica.integer("DBSIZE") <= 20);
+}
+
+#[test]
 fn a_replica_signs_in_over_tls_and_says_why_it_cannot() {
     let home = tempfile::tempdir().unwrap();
     let [cert, key] = ["crt", "key"].map(|name| home.path().join(name).display().to_string());
