@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs all test steps in order and stops at the first failure. The last line counts the steps: "N passed, N failed".
+# Runs all test steps, the later ones two at a time, and stops at the first failure. The last line counts the steps: "N passed, N failed".
 # Usage: bash scripts/test.sh [step ...]
 #
 # CORERING_JOBS sets the number of parallel cargo jobs. With CI=true a skipped check fails the run, unless
@@ -66,11 +66,16 @@ step_install() {
 }
 # Instruction counts for the stages of a put and a get. They do not depend on machine load.
 step_count() { build_release && "$target/release/count" | awk '{ print } /^SKIPPED/ { print >> ENVIRON["CORERING_TEST_SKIPS"] }'; }
-all_steps=(prepare format scripts advisories build clippy rust topologies python backends node readme released surface install count)
 
-steps=("$@")
-summary=()
-[ $# != 0 ] || steps=("${all_steps[@]}")
+# The steps before and after a `/` run at the same time, because they often wait for disks, sockets and timers.
+phases=(
+    'prepare format scripts advisories build rust'
+    'python / topologies clippy'
+    'backends surface install count / released node readme'
+)
+read -ra all_steps <<< "${phases[*]//\//}"
+[ $# = 0 ] || phases=("$*")
+read -ra steps <<< "${phases[*]//\//}"
 for step in "${steps[@]}"; do
     if ! declare -F "step_$step" > /dev/null; then
         echo "test: unknown step '$step'; the steps are: ${all_steps[*]}" >&2
@@ -83,9 +88,12 @@ export -f build_debug build_release
 export root target built
 
 # Each step has its own process group, so that its children are killed with it.
-running='' ahead=''
-trap 'kill -TERM $running $ahead 2> /dev/null' EXIT
-trap 'exit 130' INT TERM
+running='' ahead='' beside=''
+set_traps() {
+    trap 'kill -TERM $running $ahead $beside 2> /dev/null' EXIT
+    trap 'exit 130' INT TERM
+}
+set_traps
 
 # Starts a command ($2) in the background with the given niceness ($1).
 begin() {
@@ -122,37 +130,61 @@ tests_in() {
          END { print n + 0 }' "$1"
 }
 
-passed=0 failed=0 tests=0
+# Runs steps in order, until any step has failed. Each leaves its exit status and its time in a file.
+run_in_order() {
+    local step start status
+    for step; do
+        [ ! -e "$logs/failed" ] || break
+        echo "== $step"
+        start=$SECONDS
+        [ "${#phases[@]}" = 1 ] || work_ahead_of "$step"
+        run "$step"
+        status=$?
+        echo "$status $((SECONDS - start))" > "$logs/$step.result"
+        # Let tee finish writing.
+        sleep 0.1
+        if [ "$status" = 0 ]; then
+            [ "$step" != build ] || built=yes
+            echo "== $step: passed in $((SECONDS - start)) s"
+        else
+            touch "$logs/failed"
+        fi
+    done
+}
+
 began=$SECONDS
-rm -f "$logs/ahead.log"
+rm -f "$logs"/{ahead.log,failed,*.result}
+for phase in "${phases[@]}"; do
+    read -ra first <<< "${phase%/*}"
+    if [[ $phase = */* ]]; then
+        read -ra second <<< "${phase#*/}"
+        (ahead='' && set_traps && run_in_order "${second[@]}") > "$logs/beside.log" &
+        beside=$!
+    fi
+    run_in_order "${first[@]}"
+    [ -z "$beside" ] || { wait "$beside"; cat "$logs/beside.log"; }
+    beside=
+done
+
+passed=0 failed=0 tests=0 ran=() summary=()
 for step in "${steps[@]}"; do
-    echo "== $step"
-    start=$SECONDS
-    [ $# != 0 ] || work_ahead_of "$step"
-    run "$step"
-    status=$?
-    seconds=$((SECONDS - start))
-    # Let tee finish writing.
-    sleep 0.1
+    [ -e "$logs/$step.result" ] || continue
+    read -r status seconds < "$logs/$step.result"
     count=$(tests_in "$logs/$step.log")
     tests=$((tests + count))
     line=$(printf '%-10s %5d s' "$step" "$seconds")
     [ "$count" = 0 ] || line+="   $count tests"
     if [ "$status" = 0 ]; then
         passed=$((passed + 1))
-        [ "$step" != build ] || built=yes
-        summary+=("$line")
-        echo "== $step: passed in $seconds s"
     else
-        failed=1
-        why="exit status $status"
+        failed=$((failed + 1)) failed_step=$step why="exit status $status"
         [ "$status" != 124 ] || why="timed out after $STEP_SECONDS_MAX s"
-        summary+=("$line   FAILED, $why; log: $logs/$step.log")
-        break
+        line+="   FAILED, $why; log: $logs/$step.log"
     fi
+    ran+=("$step") summary+=("$line")
 done
 
-slowest=$(for step in "${steps[@]:0:passed+failed}"; do awk -f scripts/slowest-tests.awk "$logs/$step.log"; done | sort -rn | sed 20q)
+slowest=$(for step in "${ran[@]}"; do awk -f scripts/slowest-tests.awk "$logs/$step.log"; done | sort -rn | sed 20q)
 [ -z "$slowest" ] || printf '== the slowest tests\n%s\n' "$slowest"
 echo "== summary"
 printf '%s\n' "${summary[@]}"
@@ -166,10 +198,12 @@ if [ "$failed" = 0 ] && [ "${CI:-}" = true ]; then
     fi
 fi
 echo "all        $(printf '%5d' $((SECONDS - began))) s   $tests tests"
-if [ "$failed" = 1 ]; then
-    left=$((${#steps[@]} - passed - 1))
+if [ "$failed" != 0 ]; then
+    echo "== the end of $failed_step.log"
+    tail -n 40 "$logs/$failed_step.log" | cut -c 1-400
+    left=$((${#steps[@]} - passed - failed))
     [ "$left" = 0 ] || echo "$left steps were not run"
-    echo "test: step '$step' failed ($why); to rerun it: bash scripts/test.sh $step"
+    echo "test: step '$failed_step' failed ($why); to rerun it: bash scripts/test.sh $failed_step"
 fi
 echo "$passed passed, $failed failed"
-exit "$failed"
+[ "$failed" = 0 ]
