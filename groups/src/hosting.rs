@@ -2,7 +2,8 @@
 //!
 //! Guards: a directory is left alone while another replica on this node has its first slot, because
 //! that one may still create it (law 19). A whole replica is discarded only with its leader's consent.
-//! Crash leaves: whole replicas, and directories without a valid `member`, which are deleted.
+//! Crash leaves: whole replicas, and directories without a valid `member`, which are deleted once
+//! their group has a leader. Until then, they may be damaged replicas with the last copy of the data.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -180,6 +181,9 @@ impl Groups {
 
     async fn host_replica(&self, group: GroupId, is_whole: bool, executor: &Rc<dyn Executor>) -> Result<()> {
         if !is_whole {
+            if !self.may_discard(group, &**executor).await {
+                return Ok(());
+            }
             self.delete_directory(group)?;
         }
         let mut has_replica = is_whole || self.fetch(group, None, executor).await?;
@@ -196,6 +200,24 @@ impl Groups {
             };
         }
         if self.is_stopping.load(Ordering::Relaxed) { Ok(()) } else { self.delete_directory(group) }
+    }
+
+    /// Waits until another node leads the group of an incomplete directory. Returns false if the node is stopping.
+    async fn may_discard(&self, group: GroupId, executor: &dyn Executor) -> bool {
+        let (fs, mut warn_at_ns) = (self.root.host.fs(), Some(self.now_ns() + 4 * self.failover_ns()));
+        while self.leader_of(group).is_none() && fs.exists(&group.dir()).unwrap_or(true) {
+            if self.is_stopping.load(Ordering::Relaxed) {
+                return false;
+            }
+            if warn_at_ns.take_if(|at_ns| *at_ns < self.now_ns()).is_some() {
+                tracing::warn!(
+                    %group,
+                    "this replica lacks a valid `member` or `superblock`; its files are kept while the group has no leader"
+                );
+            }
+            executor.sleep(self.tick()).await;
+        }
+        true
     }
 
     async fn is_removed(&self, group: GroupId, id: ReplicaId, executor: &dyn Executor) -> bool {

@@ -83,7 +83,6 @@ pub fn flush_op(keyspace: Option<Keyspace>) -> Operation {
 
 /// Completes the flushes that an earlier server run left unfinished.
 pub fn finish_interrupted(client: &Client) -> Result<(), Error> {
-    let client = &client.skipping_damaged_blocks();
     future::block_on(async {
         let snapshot = client.ignoring_intents().snapshot_async().await?;
         let mut intents = client.scan_once(&snapshot, ScanRange::prefix(METADATA, INTENT_PREFIX)).await?;

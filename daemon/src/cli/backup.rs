@@ -194,8 +194,13 @@ fn backup_offline(
     backup: BackupOptions,
     encryption_key: Option<EncryptionKey>,
 ) -> Result<Backup, Failure> {
-    let options =
-        Options { create_if_missing: false, history_bytes: HISTORY_BYTES, encryption_key, ..Options::default() };
+    let options = Options {
+        create_if_missing: false,
+        history_bytes: HISTORY_BYTES,
+        encryption_key,
+        skip_damaged_blocks: backup.skip_damaged_blocks,
+        ..Options::default()
+    };
     let engine = Engine::open(dir, options).map_err(|error| {
         if matches!(error, Error::InvalidArgument { .. }) && !dir.join(SUPERBLOCK_FILE).exists() {
             return Failure::usage(format!("{} holds no database: specify the server's `dir`", dir.display()));

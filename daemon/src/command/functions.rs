@@ -100,8 +100,7 @@ fn command_error(reason: impl Into<String>) -> CommandError {
 pub fn load_stored_libraries(client: &Client, functions: &Functions) -> Result<(), Error> {
     future::block_on(async {
         let snapshot = client.snapshot_async().await?;
-        let mut records =
-            client.skipping_damaged_blocks().scan_once(&snapshot, ScanRange::prefix(METADATA, LIBRARY)).await?;
+        let mut records = client.scan_once(&snapshot, ScanRange::prefix(METADATA, LIBRARY)).await?;
         let mut found = Vec::new();
         while let Some((key, value)) = records.next_ref()? {
             match Library::decode(value.bytes) {

@@ -1,6 +1,7 @@
 //! Storage in a cluster of processes: full disks, corrupt tables, large values, long commands, and
 //! `cluster alone`.
 
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
@@ -143,6 +144,35 @@ fn writes_go_on_beside_the_full_disk_of_the_leader() {
     assert!((0..60).step_by(7).all(|n| has_value(&cluster, n, LEN)));
 }
 
+#[test]
+fn the_only_replica_outlives_an_empty_member_file_or_superblock() {
+    let mut cluster = Cluster::unstarted(&[]);
+    cluster.start(0, &[]);
+    cluster.invitation("start");
+    (0..20).for_each(|n| assert!(!set(&cluster, n, 100).is_error()));
+    cluster.run(&["cluster", "grow"]).unwrap();
+    cluster.run(&["cluster", "balance"]).unwrap();
+    cluster.stop(0);
+    let is_record = |path: &PathBuf| path.ends_with("member") || path.ends_with("superblock");
+    let records = Vec::from_iter(files_in(&cluster.dir(0)).into_iter().filter(is_record));
+    assert!(records.len() >= 4, "{records:?}");
+    // Those of the root group and of one data group.
+    let groups = cluster.dir(0).join("groups");
+    let first = std::fs::read_dir(&groups).unwrap().next().unwrap().unwrap().path();
+    for path in records.iter().filter(|path| path.starts_with(&first) || !path.starts_with(&groups)) {
+        let bytes = std::fs::read(path).unwrap();
+        std::fs::write(path, []).unwrap();
+        std::fs::write(cluster.dir(0).with_extension("log"), []).unwrap();
+        if let Ok(mut node) = cluster.launch(0, &[]) {
+            until("the node ends or warns", || !node.is_running() || node.log_text().contains("its files are kept"));
+        }
+        assert!(std::fs::read(path).is_ok_and(|bytes| bytes.is_empty()), "{} was replaced", path.display());
+        std::fs::write(path, bytes).unwrap();
+    }
+    cluster.start(0, &[]);
+    assert!((0..20).all(|n| has_value(&cluster, n, 100)));
+}
+
 fn files_in(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     entries.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
@@ -174,6 +204,87 @@ fn a_replica_with_a_corrupt_table_is_rebuilt_from_a_healthy_one() {
     cluster.await_voters(NODES);
     transfer_leadership(&cluster, 1);
     assert!((0..KEYS).all(|n| has_value(&cluster, n, LEN)), "{}", cluster.logs());
+}
+
+/// Damages the blocks that have the word `MARKED`. The tables must not be compressed.
+fn damage_marked_blocks(dir: &Path) {
+    let mut count = 0;
+    for table in files_in(dir).into_iter().filter(|path| path.extension().is_some_and(|end| end == "table")) {
+        if let Some(at) = std::fs::read(&table).unwrap().windows(6).position(|window| window == b"MARKED") {
+            std::fs::File::options().write(true).open(&table).unwrap().write_all_at(b"X", at as u64).unwrap();
+            count += 1;
+        }
+    }
+    assert!(count > 0, "no table has the word");
+}
+
+const HOLD_LOCK: [&str; 2] = ["SESSION.OPEN TTL 3000000", "LOCK.ACQUIRE MARKED LEASE 3000000"];
+
+#[test]
+fn a_server_that_has_lost_its_own_records_starts_only_if_told_to() {
+    let library = "#!lua name=MARKED\nredis.register_function('f', function() return 7 end)";
+    let words = |lines: &[&'static str]| Vec::from_iter(lines.iter().map(|line| Vec::from_iter(line.split(' '))));
+    for requests in [
+        words(&HOLD_LOCK),
+        words(&["TX.BEGIN", "TX.SET ID key MARKED", "TX.PREPARE ID name"]),
+        words(&["MQ.SEND MARKED body"]),
+        words(&["SAGA.START MARKED input STEP a"]),
+        vec![vec!["FUNCTION", "LOAD", library]],
+    ] {
+        let home = tempfile::tempdir().unwrap();
+        let start = |flags: &[&str]| Server::start_logging(&home.path().join("data"), home.path(), flags);
+        let mut server = start(&["--shards", "1", "--compression", "none"]).unwrap();
+        let mut client = server.client();
+        let mut first = None;
+        for words in &requests {
+            let id = String::from_utf8_lossy(first.as_ref().and_then(Value::as_bytes).unwrap_or_default());
+            let reply = client.call(&Vec::from_iter(words.iter().map(|word| word.replace("ID", &id))));
+            assert!(!reply.is_error(), "{words:?}: {reply:?}");
+            first.get_or_insert(reply);
+        }
+        assert!(server.stop().success());
+        damage_marked_blocks(server.dir());
+        let (status, log) = start(&[]).err().unwrap_or_else(|| panic!("{requests:?}: the server has started"));
+        assert!(status.code() == Some(2) && log.contains("damaged block"), "{requests:?}: {status}: {log}");
+        start(&["--skip-damaged-blocks", "yes"]).unwrap().client().ok("SET key value");
+    }
+}
+
+#[test]
+fn a_compaction_notices_damage_to_a_block_that_was_read_before() {
+    let home = tempfile::tempdir().unwrap();
+    let start = || Server::start_in(&home.path().join("data"), &["--shards", "1", "--compression", "none"]);
+    let mut server = start();
+    server.client().ok("SET key MARKED");
+    assert!(server.stop().success());
+    let server = start();
+    let mut client = server.client();
+    assert_eq!(client.text("GET key"), "MARKED");
+    damage_marked_blocks(server.dir());
+    client.ok("SET another key");
+    assert!(!client.cmd("BGREWRITEAOF").is_error());
+    until("the read fails", || client.cmd("GET key").is_error());
+}
+
+#[test]
+fn a_replica_that_has_lost_a_lock_is_rebuilt_instead_of_leading() {
+    let mut cluster = Cluster::bootstrap_after(&["--compression", "none"], |cluster| {
+        let mut client = Client::connect(cluster.port(0));
+        HOLD_LOCK.iter().for_each(|line| assert!(!client.cmd(line).is_error(), "{line}"));
+    });
+    cluster.stop(1);
+    damage_marked_blocks(&cluster.dir(1));
+    cluster.start(1, &[]);
+    until("node 1 gets a snapshot", || {
+        let _ = cluster.run(&["cluster", "lead", "1"]);
+        log(&cluster, 1).matches("joined the cluster").count() == 2
+    });
+    let text = log(&cluster, 1);
+    assert!(!text[..text.rfind("joined the cluster").unwrap()].contains("serving clients"), "{text}");
+    cluster.await_voters(NODES);
+    transfer_leadership(&cluster, 1);
+    let info = call(&cluster, &["LOCK.INFO", "MARKED"]);
+    assert_eq!(info.as_array().unwrap()[2..4], [Value::Bulk(b"holder-count".to_vec()), Value::Integer(1)]);
 }
 
 #[test]

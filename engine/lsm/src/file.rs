@@ -2,7 +2,8 @@
 //!
 //! Guards: no byte is used before its checksum is verified: footer, index and bloom filter on open,
 //! and each data block on first use. Corruption errors name the file and the byte offset.
-//! Does not: detect bit rot under the mapping after that first use; `verify` rereads everything.
+//! Does not: detect bit rot under the mapping after that first use, until a compaction or `verify`
+//! rereads the block.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -377,6 +378,18 @@ impl Table {
         if let Some(word) = self.checked.get(number / 64) {
             word.fetch_or(1 << (number % 64), Ordering::Relaxed);
         }
+    }
+
+    /// Verifies a block again if it was used in place. Decompression verifies its input each time.
+    #[inline(never)]
+    pub(super) fn recheck(&self, handle: BlockHandle, number: usize) -> Result<()> {
+        if !self.is_checked(number) || self.cache.peek(number).is_some() || self.fetch(handle, number) {
+            return Ok(());
+        }
+        self.check_crc(handle, number).map_err(|error| {
+            self.checked[number / 64].fetch_and(!(1 << (number % 64)), Ordering::Relaxed);
+            self.record_damage(number, error)
+        })
     }
 
     pub(super) fn is_checked(&self, number: usize) -> bool {

@@ -186,6 +186,10 @@ impl RunCursor {
             return Ok(current.clone());
         }
         let at = table.block_handle(block)?;
+        if self.purpose == ReadPurpose::Background {
+            // A compaction would give bytes that have changed since their first use a new checksum.
+            table.recheck(at, block)?;
+        }
         let opened = table.block_for_iteration(at, block, self.purpose)?;
         let entries = opened.block().entries();
         if entries.offsets.is_empty() {

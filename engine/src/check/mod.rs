@@ -27,8 +27,8 @@ pub use stat::{OfflineShard, OfflineStat, stat, stat_on, stat_with_key};
 use corering_base::error::{Error, Result};
 use corering_base::ids::ShardId;
 use corering_base::layout::{
-    GROUPS_DIR, KEYRING_FILE, LOCK_FILE, MEMBER_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry, is_file_system_name,
-    parse_shard_dir,
+    ENTRIES_DIR, GROUPS_DIR, KEYRING_FILE, LOCK_FILE, MEMBER_FILE, RESTORING_FILE, SUPERBLOCK_FILE, ShardPaths,
+    TopEntry, is_file_system_name, parse_shard_dir,
 };
 use corering_base::ring::Ring;
 use corering_format::mirror_file::MirrorFile;
@@ -119,9 +119,10 @@ pub async fn check_on(host: Arc<dyn Host>, progress: &mut dyn FnMut(CheckProgres
 async fn check_database(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) {
     let Some(superblock) = root::check(fs, out) else { return };
     check_names(fs, &superblock, out);
+    let exists = |name: &str| fs.exists(Path::new(name)).unwrap_or(true);
     // A replica that is being created has no Raft state yet.
     if superblock.is_replica
-        && fs.exists(Path::new(MEMBER_FILE)).unwrap_or(true)
+        && (exists(MEMBER_FILE) || exists(ENTRIES_DIR) && !exists(RESTORING_FILE))
         && let Err(error) = RaftStore::verify(fs)
     {
         out.report_error(error);
@@ -204,7 +205,7 @@ fn check_names(fs: &Arc<dyn Fs>, superblock: &Superblock, out: &mut Findings<'_>
                 out.note(path, "marker of a restore that was interrupted at its very end; the next open removes it");
             }
             Some(TopEntry::Creating) => {
-                out.note(path, "marker of a database creation that was interrupted at its very end; it has no effect");
+                out.note(path, "marker of a creation that was interrupted at its very end; the next open removes it");
             }
             Some(TopEntry::UnfinishedJournal) => {
                 out.note(path, "a journal whose creation was interrupted; the next open recreates it");

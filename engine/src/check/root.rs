@@ -16,17 +16,14 @@ pub fn check(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) -> Option<Superblock> {
     let path = Path::new(SUPERBLOCK_FILE);
     let full_path = fs.root().join(path);
     let creating = fs.exists(Path::new(CREATING_FILE)).unwrap_or(false);
-    let interrupted = "the creation of the database was interrupted; the next open starts it again";
-    if let Ok(false) = fs.exists(path) {
+    let exists = fs.exists(path).unwrap_or(true);
+    let Some(bytes) = (if exists { check_mirrored(fs, path, out)? } else { None }) else {
         if creating {
-            out.note(full_path, interrupted);
+            out.note(full_path, "the creation of the database was interrupted; the next open starts it again");
         } else {
-            out.damage(full_path, 0, "the superblock is missing, but shard directories exist");
+            let state = if exists { "empty" } else { "missing" };
+            out.damage(full_path, 0, format!("the superblock is {state}, but shard directories exist"));
         }
-        return None;
-    }
-    let Some(bytes) = check_mirrored(fs, path, out)? else {
-        out.note(full_path, interrupted);
         return None;
     };
     match Superblock::decode(&bytes) {

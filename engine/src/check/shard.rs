@@ -12,6 +12,7 @@ use corering_format::placement::{is_stored_on, routing_key};
 use corering_format::superblock::Superblock;
 use corering_runtime::Fs;
 use corering_wal::journal_file::JournalContents;
+use corering_wal::segment_marker;
 
 use super::{Findings, ShardCheck, list, log, root, tables};
 
@@ -49,6 +50,11 @@ pub async fn check(
     let mut found = ShardCheck { shard, ..ShardCheck::default() };
     let paths = ShardPaths::of(shard);
     check_names(fs, &paths, out);
+    if let Err(error) =
+        segment_marker::check_exists(&**fs, &paths.segment_marker, superblock.has_segment_markers, superblock.epoch)
+    {
+        out.report_error(error);
+    }
     if let Some(manifest) = read_manifest(fs, superblock, shard, &paths, out) {
         let ctx =
             ShardContext { fs, superblock, journal, ring, shard, paths, manifest, import_marker: Cell::default() };

@@ -2,7 +2,8 @@
 //! none.
 //!
 //! Guards: a directory becomes a database with its superblock, which is written last. A directory
-//! with shards and no superblock is refused, unless it has the marker of an interrupted creation.
+//! with shards, whose superblock is missing or empty, is refused, unless it has the marker of an
+//! interrupted creation.
 //! Crash leaves: the marker, some shards, a superblock without a valid copy. The next open removes
 //! them and creates the database again.
 
@@ -28,27 +29,30 @@ pub fn find_or_create(host: &Arc<dyn Host>, options: &Options) -> Result<(Mirror
     let path = Path::new(SUPERBLOCK_FILE);
     let full_path = fs.root().join(path);
     crate::destroy::check_not_destroyed(&fs)?;
-    if fs.exists(path).map_err(|e| Error::io("look for", &full_path, e))? {
-        let (mirror, record) = MirrorFile::load(&fs, path)?;
-        backup::check_openable(&fs, record.is_some())?;
-        if let Some(bytes) = record {
-            if options.error_if_exists {
-                return Err(Error::invalid(format!("{} already holds a database", fs.root().display())));
-            }
-            let superblock = Superblock::decode(&bytes)
-                .map_err(|e| Error::Incompatible { path: full_path.clone(), what: e.to_string() })?;
-            return Ok((mirror, superblock));
+    let exists = fs.exists(path).map_err(|e| Error::io("look for", &full_path, e))?;
+    if exists && let (mirror, Some(bytes)) = MirrorFile::load(&fs, path)? {
+        backup::check_openable(&fs, true)?;
+        if options.error_if_exists {
+            return Err(Error::invalid(format!("{} already holds a database", fs.root().display())));
         }
+        let superblock = Superblock::decode(&bytes)
+            .map_err(|e| Error::Incompatible { path: full_path.clone(), what: e.to_string() })?;
+        // Beside the marker, later damage to the superblock would pass for an interrupted creation.
+        if creation_was_interrupted(&fs)? {
+            remove_marker(&fs)?;
+        }
+        return Ok((mirror, superblock));
+    }
+    backup::check_openable(&fs, false)?;
+    if let Some(shard_dir) = first_shard_dir(&fs)?
+        && !creation_was_interrupted(&fs)?
+    {
+        let state = if exists { "empty" } else { "missing" };
+        return Err(Error::corrupt(full_path, 0, format!("the superblock is {state}, but {shard_dir} exists")));
+    }
+    if exists {
         // Creation was interrupted before anything was acknowledged.
-        drop(mirror);
         fs.remove_file(path).map_err(|e| Error::io("remove", &full_path, e))?;
-    } else {
-        backup::check_openable(&fs, false)?;
-        if let Some(shard_dir) = first_shard_dir(&fs)?
-            && !creation_was_interrupted(&fs)?
-        {
-            return Err(Error::corrupt(full_path, 0, format!("the superblock is missing, but {shard_dir} exists")));
-        }
     }
     if !options.create_if_missing {
         return Err(Error::invalid(format!("{} holds no database, and must_exist is set", fs.root().display())));
@@ -97,9 +101,8 @@ fn create_database(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFil
     let shards = options.initial_shards(host.processor_count());
     let superblock = new_superblock(host, shards);
     let marker = Path::new(CREATING_FILE);
-    let io = |op, path: &Path, e| Error::io(op, fs.root().join(path), e);
     if !creation_was_interrupted(&fs)? {
-        fs.open(marker, OpenMode::CreateNew).map_err(|e| io("create", marker, e))?;
+        fs.open(marker, OpenMode::CreateNew).map_err(|e| Error::io("create", fs.root().join(marker), e))?;
     }
     // Also for an existing marker: its creator may have been killed before the directory sync.
     sync_dir(&fs, Path::new(""))?;
@@ -125,9 +128,14 @@ fn create_database(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFil
     }
     let mut mirror = MirrorFile::create(&fs, Path::new(SUPERBLOCK_FILE))?;
     mirror.save(&superblock.encode())?;
-    fs.remove_file(marker).map_err(|e| io("remove", marker, e))?;
-    sync_dir(&fs, Path::new(""))?;
+    remove_marker(&fs)?;
     Ok((mirror, superblock))
+}
+
+fn remove_marker(fs: &Arc<dyn Fs>) -> Result<()> {
+    let marker = Path::new(CREATING_FILE);
+    fs.remove_file(marker).map_err(|e| Error::io("remove", fs.root().join(marker), e))?;
+    sync_dir(fs, Path::new(""))
 }
 
 /// Removes the directories of shards outside the current ring, left by an interrupted or not fully

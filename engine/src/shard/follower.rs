@@ -49,7 +49,9 @@ pub fn is_table_damage(error: &Error) -> bool {
         Error::Io { path, source, .. } if source.kind() == std::io::ErrorKind::NotFound => path,
         _ => return false,
     };
-    path.extension().is_some_and(|extension| extension == "table") || path.ends_with("manifest")
+    path.extension().is_some_and(|extension| extension == "table")
+        || path.ends_with("tables")
+        || path.ends_with("manifest")
 }
 
 /// The next proposals for the shards.

@@ -1,14 +1,18 @@
 //! Recovery of a shard's internal keys: sessions, lock holds and the owners of ephemeral keys. It
 //! does not need sorted memtables: log replay collects these keys separately, and the rest comes
 //! from a scan of the SSTables.
+//!
+//! Guards: a shard does not serve with some of these keys lost to a damaged block, unless
+//! `skip_damaged_blocks` is set. It would grant a held lock again, or ignore a prepared transaction.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use corering_base::error::Result;
+use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace, SessionId};
 use corering_base::ring::Ring;
+use corering_base::value::ValueRef;
 use corering_format::block::Op;
 use corering_format::damage::Damage;
 use corering_format::edits::EDITS;
@@ -129,17 +133,20 @@ impl OfflineShard {
         Ok(locks)
     }
 
-    pub(super) fn damaged(&self, damage: Damage) -> corering_base::error::Error {
+    pub(super) fn damaged(&self, damage: Damage) -> Error {
         damage.in_file(&self.fs.root().join(&self.paths.dir), 0)
+    }
+
+    /// A replica with this error is rebuilt.
+    pub(super) fn damaged_table(&self, what: &str) -> Error {
+        Error::corrupt(self.fs.root().join(&self.paths.tables), 0, what)
     }
 
     /// Returns the collection edits that the log or the SSTables store as keys, and that `ring`
     /// assigns to this shard.
     pub(crate) fn pending_edits(&self, ring: &Ring) -> Result<Vec<PendingEdits>> {
-        let (mut found, mut scan) = (self.replay.internal_keys.edits.clone(), self.scan_tables(EDITS)?);
-        while let Some((key, _)) = scan.next()? {
-            found.record(key);
-        }
+        let mut found = self.replay.internal_keys.edits.clone();
+        self.scan_tables(EDITS, &mut |key, _| found.record(key))?;
         let pending = found.0.into_iter().filter_map(|(prefix, numbers)| {
             let first = [&prefix[..], &numbers.start().to_be_bytes()[1..]].concat();
             let (keyspace, key, generation) = parse_page_key(&first)?;
@@ -153,22 +160,34 @@ impl OfflineShard {
         Ok(pending.collect())
     }
 
-    fn scan_tables(&self, keyspace: Keyspace) -> Result<MergedScan<'static>> {
+    fn scan_tables(&self, keyspace: Keyspace, visit: &mut dyn FnMut(&[u8], ValueRef<'_>)) -> Result<()> {
         let state = ReadState {
             active: MemWriter::new(KeyOrder::Maintained, self.hash_seed).seal(),
             sealed: Vec::new(),
             tables: self.table_manager.tables(),
             range_tombstones: Default::default(),
         };
-        MergedScan::single(&state, Range::all(keyspace, Direction::Forward), CommitTs::MAX)
+        let scan = MergedScan::single(&state, Range::all(keyspace, Direction::Forward), CommitTs::MAX)?;
+        let mut scan = scan.skipping_gaps(self.skips_damage);
+        let what = "a damaged block may have held locks, prepared transactions, queues or other records of the database; \
+                    restore a backup, run `corering salvage`, or set `skip-damaged-blocks` to go on without them";
+        let explain = |error| match error {
+            Error::Corrupt { path, .. } if path.as_os_str().is_empty() => self.damaged_table(what),
+            Error::Corrupt { path, offset, .. } => Error::corrupt(path, offset, what),
+            error => error,
+        };
+        while let Some((key, value)) = scan.next().map_err(explain)? {
+            visit(key, value);
+        }
+        Ok(())
     }
 
     /// Returns all entries of an internal keyspace that `ring` assigns to this shard.
     pub(super) fn internal_entries(&self, keyspace: Keyspace, ring: &Ring) -> Result<BTreeMap<Vec<u8>, InternalValue>> {
-        let (mut found, mut scan) = (BTreeMap::new(), self.scan_tables(keyspace)?);
-        while let Some((key, value)) = scan.next()? {
+        let mut found = BTreeMap::new();
+        self.scan_tables(keyspace, &mut |key, value| {
             found.insert(key.to_vec(), InternalValue { version: value.version, value: value.bytes.to_vec() });
-        }
+        })?;
         for ((_, key), entry) in self.replay.internal_keys.last.iter().filter(|((own, _), _)| *own == keyspace) {
             match entry {
                 Some(entry) => {

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace};
-use corering_format::damage::Damage;
 use corering_format::range_tombstone::{RANGE_TOMBSTONES, RangeTombstone, can_delete_range_of};
 use corering_format::record::OpRef;
 use corering_lsm::range::Range;
@@ -147,7 +146,7 @@ impl OfflineShard {
         if is_incomplete {
             let what = "a damaged block of a table held range deletes, so deleted keys would reappear; \
                         restore a backup, or run `corering salvage`";
-            return Err(self.damaged(Damage::new(0, what)));
+            return Err(self.damaged_table(what));
         }
         for (commit, value) in self.replay.internal_keys.values_of(RANGE_TOMBSTONES) {
             tombstones.push((commit, RangeTombstone::decode(value).map_err(|damage| self.damaged(damage))?));

@@ -43,6 +43,7 @@ pub struct OfflineShard {
     pub ring: Arc<Ring>,
     pub ring_version: u64,
     pub hash_seed: u64,
+    pub skips_damage: bool,
     pub fs: Arc<dyn Fs>,
     pub table_manager: Rc<TableManager>,
     pub log_dir: SegmentDir,
@@ -151,17 +152,6 @@ pub fn remove_shard(fs: &Arc<dyn Fs>, shard: ShardId) -> Result<()> {
     sync_dir(fs, Path::new(""))
 }
 
-/// Checks that the last-segment marker exists if one was written. An interrupted copy may lack both
-/// the marker and the segment.
-fn check_segment_marker(env: &ShardEnv, paths: &ShardPaths) -> Result<()> {
-    let full_path = env.fs.root().join(&paths.segment_marker);
-    let is_expected = env.has_segment_marker && env.epoch > Epoch(1);
-    if is_expected && !env.fs.exists(&paths.segment_marker).map_err(|e| Error::io("look for", &full_path, e))? {
-        return Err(Error::corrupt(full_path, 0, "the file is missing, and log segments may be missing too"));
-    }
-    Ok(())
-}
-
 /// Refuses a log that was copied at a different time than the other files.
 fn check_copy(env: &ShardEnv, copied: &CopyPoint, shard: ShardId, recovered: &RecoveredLog) -> Result<()> {
     let (epoch, counter) = recovered.report.beat;
@@ -185,7 +175,7 @@ pub async fn recover_shard(
     let paths = ShardPaths::of(shard);
     let table_manager = Rc::new(TableManager::load(env, shard)?);
     let log_dir = env.log_dir(shard);
-    check_segment_marker(env, &paths)?;
+    corering_wal::segment_marker::check_exists(&*env.fs, &paths.segment_marker, env.has_segment_marker, env.epoch)?;
     let mut journal_contents = None;
     let read_buffered = async |end| {
         let journaled = journal_contents.insert(journaled.await?);
@@ -225,6 +215,7 @@ pub async fn recover_shard(
         ring,
         ring_version: env.ring_version,
         hash_seed: env.hash_seed,
+        skips_damage: env.options.skip_damaged_blocks,
         fs: Arc::clone(&env.fs),
         table_manager,
         log_dir,

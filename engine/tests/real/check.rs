@@ -127,6 +127,41 @@ fn a_flipped_bit_in_a_superblock_or_manifest_is_reported_and_the_check_continues
 }
 
 #[test]
+fn a_lost_file_is_harmless_or_both_reported_and_refused() {
+    for (disk, keys) in [(closed_disk(), 60), (killed_disk(), 90u32)] {
+        for ((path, len), how) in
+            disk.files().iter().flat_map(|file| ["removed", "empty", "zeros"].map(|how| (file, how)))
+        {
+            let mut disk = disk.clone();
+            disk.write(path, &vec![0; if how == "zeros" { *len as usize } else { 0 }]).unwrap();
+            let (sim, tables) = (sim_with(disk), |disk: &Disk| files(disk, ".table"));
+            let host = sim.host();
+            if how == "removed" {
+                host.fs().remove_file(Path::new(path)).unwrap();
+            }
+            let (before, report) = (disk_of(&sim), run_check(disk_of(&sim)));
+            let count = async move {
+                let engine = Engine::open_on(host, options()).await.ok()?;
+                let is_there =
+                    |number: &u32| engine.client().get(Keyspace::DEFAULT, &number.to_le_bytes()).unwrap().is_some();
+                let found = (0..keys).filter(is_there).count();
+                engine.close_async().await.unwrap();
+                Some(found)
+            };
+            match sim.block_on(count).unwrap() {
+                Some(found) => assert_eq!(found, keys as usize, "{path}: {how}"),
+                None => {
+                    assert!(!report.is_clean(), "{path}: {how}: {report}");
+                    let kept = tables(&disk_of(&sim));
+                    assert!(tables(&before).iter().all(|table| kept.contains(table)), "{path}: {how}");
+                }
+            }
+            sim.power_off();
+        }
+    }
+}
+
+#[test]
 fn a_flipped_bit_anywhere_in_a_table_is_reported() {
     let disk = closed_disk();
     let tables = files(&disk, ".table");

@@ -11,9 +11,10 @@ use std::sync::Arc;
 
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
+use corering_base::ids::Epoch;
 use corering_base::layout::segment_marker_path;
 use corering_format::segment_marker::{LastSegment, MARKER_FILE_LEN, MARKER_LEN, SegmentMarker, decode};
-use corering_runtime::{AlignedBuf, File, IoBuf, OpenMode};
+use corering_runtime::{AlignedBuf, File, Fs, IoBuf, OpenMode};
 
 use super::segments::{PreallocatedSegment, Segment, SegmentDir};
 
@@ -76,6 +77,16 @@ fn open_existing(dir: &SegmentDir, path: &Path) -> Result<Option<Arc<dyn File>>>
     }
     file.await_late_writes();
     Ok(Some(file))
+}
+
+/// Checks that the marker exists if one was written, as in every epoch but the first. An interrupted
+/// copy may lack both the marker and the segment.
+pub fn check_exists(fs: &dyn Fs, path: &Path, has_markers: bool, epoch: Epoch) -> Result<()> {
+    let full_path = fs.root().join(path);
+    if has_markers && epoch > Epoch(1) && !fs.exists(path).map_err(|e| Error::io("look for", &full_path, e))? {
+        return Err(Error::corrupt(full_path, 0, "the file is missing, and log segments may be missing too"));
+    }
+    Ok(())
 }
 
 fn marker_for(dir: &SegmentDir, segment: &Segment) -> SegmentMarker {

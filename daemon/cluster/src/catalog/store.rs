@@ -18,8 +18,7 @@ pub fn load(client: &Client, cluster: u64) -> Result<Snapshot, Error> {
     block_on(async {
         let snapshot = client.snapshot_async().await?;
         for prefix in [b"catalog/", LIBRARY] {
-            let mut records =
-                client.skipping_damaged_blocks().scan_once(&snapshot, ScanRange::prefix(METADATA, prefix)).await?;
+            let mut records = client.scan_once(&snapshot, ScanRange::prefix(METADATA, prefix)).await?;
             while let Some((key, value)) = records.next_ref()? {
                 entries.insert(key.into(), value.bytes.into());
             }
