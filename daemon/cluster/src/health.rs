@@ -4,9 +4,11 @@
 //! nodes. It notifies a node of its removal, and it finds out why a node is unreachable.
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
+use std::time::Instant;
 
 use corering_engine::raft::{FeatureLevel, RaftGroup as _};
 use corering_engine::runtime::net::connect;
+use corering_engine::runtime::peers::NodeId;
 use serde_json::{Value, json};
 
 use super::access::Protection;
@@ -27,7 +29,16 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["refuses_writes"] = node.peers.access.service().is_some_and(|service| service.refuses_writes()).into();
     message["run"] = node.run.into();
     message["makes_backups"] = node.makes_backups().into();
+    message["unreachable"] = unreachable_nodes(node).iter().map(|number| number.0).collect();
     message
+}
+
+fn unreachable_nodes(node: &Node) -> Vec<NodeId> {
+    let others = node.peers.others().into_iter();
+    others
+        .filter(|(_, info)| node.peers.peer(&info.key).unreachable.is_some())
+        .filter_map(|(number, _)| number)
+        .collect()
 }
 
 fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
@@ -42,6 +53,10 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.record_greeting(from, message);
     peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
     peers.update_peer(from, |peer| peer.makes_backups = message["makes_backups"] == true);
+    let (missed, missed_here) = (message["unreachable"].as_array().into_iter().flatten(), unreachable_nodes(node));
+    let missed = missed.filter_map(|number| Some(NodeId(number.as_u64()?.try_into().ok()?)));
+    let missed = missed.filter(|number| !missed_here.contains(number));
+    peers.update_peer(from, |peer| peer.missed.update(missed, Instant::now()));
     let seen = message["others"].as_array().into_iter().flatten().filter_map(NodeInfo::from_json);
     let known = peers.others();
     for seen in seen.filter(|seen| {

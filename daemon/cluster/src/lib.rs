@@ -9,6 +9,7 @@
 #![deny(unsafe_code)]
 
 pub mod access;
+mod broken_links;
 pub mod catalog;
 pub mod chaos;
 mod chunks;

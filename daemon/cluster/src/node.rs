@@ -11,7 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use corering_engine::backup::{BackupReport, ClusterBackupOptions};
 use corering_engine::encryption::read_keyring;
@@ -20,7 +20,7 @@ use corering_engine::pending::pending;
 use corering_engine::raft::format::peer::may_overtake;
 use corering_engine::raft::protocol::UPGRADE_IN_PROGRESS;
 use corering_engine::raft::{
-    CLOCK_SKEW_MS_MAX, FeatureLevel, RaftGroup, RaftNode as GroupNode, RaftOptions, RaftStatus, Term,
+    CLOCK_SKEW_MS_MAX, FeatureLevel, Member, RaftGroup, RaftNode as GroupNode, RaftOptions, RaftStatus, Term,
 };
 use corering_engine::replication::{
     Replica, ReplicaReads, VoterPolicy, convert_to_replica, fit_to_disk, send_snapshot,
@@ -322,6 +322,14 @@ impl Node {
         result.map(drop)
     }
 
+    /// Those between other voters that respond.
+    fn broken_links(&self, status: &RaftStatus) -> Vec<(NodeId, NodeId)> {
+        let responds = |member: &&Member| member.id != status.id && !members::is_unresponsive(status, member);
+        let voters = status.members.iter().filter(|member| member.is_voter).filter(responds);
+        let missed = |member: &Member| Some((member.node, self.peers.peer(&NodeInfo::from_member(member)?.key).missed));
+        super::broken_links::between(&voters.filter_map(missed).collect(), Instant::now())
+    }
+
     /// Records that the replica must be rebuilt, and which nodes to ask for the snapshot.
     pub fn mark_for_rebuild(&self) -> Result<(), Failure> {
         let peers = self.peers.others().into_iter().map(|(_, info)| info).collect();
@@ -420,11 +428,22 @@ impl Cluster for Node {
         let slow = behind
             .iter()
             .map(|node| format!("node {node} is more than {UNRESPONSIVE_AFTER:?} behind in storing its log"));
-        let slow = Vec::from_iter(slow);
+        let mut weak = Vec::from_iter(slow);
+        let links = if self.groups.is_grown() { Vec::new() } else { self.broken_links(&status) };
+        for (one, other) in &links {
+            weak.push(format!("the link of nodes {one} and {other} is broken, although both are running"));
+            // A quorum without this node has at most one of its ends.
+            if !behind.contains(&one.0) && !behind.contains(&other.0) {
+                behind.push(other.0);
+            }
+        }
         let rebuilds = members::discount_rebuilt_voters(&mut status, &transfers);
         let incoming = self.root_group.incoming_voters();
         status.members.iter_mut().for_each(|member| member.is_voter &= !incoming.contains(&member.id));
         let mut report = members::report(&status, transfers, behind);
+        if !links.is_empty() && status.leader == Some(status.id) {
+            report.advice = format!("a link between voters is broken; {} of them can fail", report.spare_voters);
+        }
         if quarantine.is_some() {
             // The member list still counts it as a voter.
             report
@@ -438,7 +457,7 @@ impl Cluster for Node {
         report = ClusterReport {
             algorithm: self.root_group.algorithm(),
             unreachable: unreachable.map(|(node, _)| node.0).collect(),
-            warnings: problems.into_values().chain(slow).chain(rebuilds).chain(quarantine).chain(upgrade).collect(),
+            warnings: problems.into_values().chain(weak).chain(rebuilds).chain(quarantine).chain(upgrade).collect(),
             ..report
         };
         groups::status::add_groups(&mut report, &self.groups);

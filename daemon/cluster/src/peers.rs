@@ -60,6 +60,7 @@ pub struct PeerState {
     pub run: Option<u64>,
     /// Why the last health check failed.
     pub unreachable: Option<String>,
+    pub(crate) missed: super::broken_links::MissedNodes,
 }
 
 pub struct PeerDirectory {
