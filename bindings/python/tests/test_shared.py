@@ -238,3 +238,17 @@ def test_a_scan_continues_at_the_next_owner_unless_its_range_has_changed(tmp_pat
         owner.wait()
         with pytest.raises(corering.DisconnectedError) if written in keys else contextlib.nullcontext():
             assert seen + [entry.key for entry in scan] == keys
+
+
+def test_a_closing_owner_does_not_wait_for_ended_transactions(tmp_path: Path) -> None:
+    script = f"{OPEN}print(flush=True)\ninput()\nimport time\nbegan = time.monotonic()\ndb.close()\nprint(time.monotonic() - began)"
+    with running(script, tmp_path) as owner, corering.open(tmp_path / "db", shared=True, **SMALL) as db:
+        assert owner.stdin is not None and owner.stdout is not None
+        committed, rolled_back = db.transaction(), db.transaction()
+        committed.put(b"k", b"v")
+        committed.commit()
+        rolled_back.rollback()
+        os.write(owner.stdin.fileno(), b"\n")
+        while owner.poll() is None:
+            assert db[b"k"] == b"v"
+        assert float(owner.stdout.readline()) < 9, "it has waited until its limit of 10 s"

@@ -64,6 +64,8 @@ struct DialState {
     generation: u64,
     /// The address that was tried last.
     last: String,
+    /// An address has led to another database.
+    has_met_stranger: bool,
 }
 
 pub struct Dialed {
@@ -177,7 +179,7 @@ impl Dialer {
                 Err(error) => Error { message: format!("{address}: {error}"), ..error },
             };
             if error.status == CORERING_ERROR_WRONG_STATE {
-                strangers += 1;
+                (strangers, state.has_met_stranger) = (strangers + 1, true);
                 // As long as another address may lead to the database, this one is merely not reachable.
                 if strangers <= tried.len() || left.iter().any(|other| *other != address && !tried.contains(other)) {
                     error.status = CORERING_ERROR_DISCONNECTED;
@@ -256,6 +258,11 @@ impl Dialer {
         let (version, group) = (VERSION.to_string(), group.map(|group| group.to_string()));
         let words = [b"CALLS", version.as_bytes(), role].into_iter().chain(group.as_ref().map(String::as_bytes));
         let line = command(&mut link, &Vec::from_iter(words), deadline)?;
+        // A refusal does not say whose it is. Every node greets a client that accepts a follower.
+        if state.has_met_stranger && line.starts_with('-') {
+            let greeting = command(&mut link, &[b"CALLS", version.as_bytes(), b"ANY"], deadline)?;
+            greeting.strip_prefix("+OK").map_or(Ok(()), |nodes| self.identity.check_server(nodes))?;
+        }
         if let Some(leader) = line.strip_prefix("-REDIRECT ") {
             left.push_front(with_port(leader).ok_or_else(Error::malformed)?);
             return Err(Error::new(CORERING_ERROR_BUSY, format!("the leader is {leader}")));

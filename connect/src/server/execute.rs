@@ -8,7 +8,7 @@ use super::session::{Encoded, Session, encoded};
 use crate::Error;
 use crate::engine::Watch;
 use crate::engine::wire::Wire;
-use crate::protocol::{DirectoryOp, GroupVersion, Header, KeyspaceOp, Request};
+use crate::protocol::{DirectoryOp, GroupVersion, Header, KeyspaceOp, Request, TxOp};
 use crate::stats::corering_stats;
 
 impl Session {
@@ -89,7 +89,15 @@ impl Session {
             Request::Sync => encoded(client.sync().await?),
 
             Request::Begin { options, .. } => self.begin(header, options),
-            Request::Tx { object, op } => self.run_in_transaction(header, object, op).await,
+            Request::Tx { object, op } => {
+                let ends = matches!(op, TxOp::Commit | TxOp::Rollback | TxOp::Prepare { .. });
+                let result = self.run_in_transaction(header, object, op).await;
+                if ends {
+                    // A garbage collector may free the object much later.
+                    self.release_hold(object);
+                }
+                result
+            }
             Request::Fate { id } => encoded(client.fate(id).await?),
             Request::Prepared => encoded(client.prepared().await?),
             Request::CommitPrepared { name } => encoded(client.commit_prepared(name).await?),

@@ -316,6 +316,11 @@ impl Session {
 
     pub fn remove(&self, id: u64) {
         self.objects.borrow_mut().remove(&id);
+        self.release_hold(id);
+    }
+
+    /// From now on, a host that closes does not wait for this object.
+    pub fn release_hold(&self, id: u64) {
         self.holds.borrow_mut().remove(&id);
     }
 }

@@ -346,3 +346,19 @@ fn prepared_transactions_snapshots_and_permissions_span_groups() {
     tx.put(MAIN, b"b", b"").and_then(|()| tx.put(MAIN, b"c", &large)).unwrap();
     assert!(tx.get(MAIN, b"c").unwrap().unwrap().bytes == large);
 }
+
+#[test]
+fn a_handle_names_another_cluster_at_its_addresses() {
+    let mut cluster = Cluster::new(&[]);
+    let db = connect(&cluster, "", ReadLevel::Strong);
+    assert!(db.get(MAIN, b"key").unwrap().is_none());
+    for node in (0..3).rev() {
+        cluster.nodes[node] = None;
+        std::fs::remove_dir_all(cluster.dir(node)).unwrap();
+    }
+    cluster.start(0, &[]);
+    let invitation = cluster.invitation("start");
+    (1..3).for_each(|node| cluster.start(node, &["--join", &invitation]));
+    cluster.await_voters(3);
+    assert_eq!(db.get(MAIN, b"key").unwrap_err().status, CORERING_ERROR_WRONG_STATE);
+}
