@@ -31,11 +31,17 @@ groups:
         labels: { severity: warning }
         annotations: { summary: "The last backup failed or lacks keys." }
       # The metric is 0 after a restart, hence the maximum. One backup covers all cluster nodes of a job.
+      # A server without any backup counts once it is 26 hours old.
       - alert: CoreringBackupIsOld
         expr: >-
           time() - (
-            (max_over_time(corering_backup_last_success_timestamp_seconds[2d]) unless on (job, instance) max_over_time(corering_cluster_nodes[2d]))
-            or max by (job) (max_over_time(corering_backup_last_success_timestamp_seconds[2d]) and on (job, instance) max_over_time(corering_cluster_nodes[2d]))
+            (
+              (max_over_time(corering_backup_last_success_timestamp_seconds[2d]) != 0 or max_over_time(corering_backup_last_success_timestamp_seconds[22h] offset 26h))
+              unless on (job, instance) max_over_time(corering_cluster_nodes[2d])
+            ) or max by (job) (
+              (max_over_time(corering_backup_last_success_timestamp_seconds[2d]) != 0 or max_over_time(corering_backup_last_success_timestamp_seconds[22h] offset 26h))
+              and on (job, instance) max_over_time(corering_cluster_nodes[2d])
+            )
           ) > 26 * 3600
         for: 1h
         labels: { severity: warning }

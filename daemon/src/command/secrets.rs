@@ -50,6 +50,7 @@ mod tests {
         assert_eq!(hidden("HELLO 3 auth user pw SETNAME x"), [3, 4]);
         assert_eq!(hidden("ACL SETUSER ada >pw on"), [2, 3, 4]);
         assert_eq!(hidden("CONFIG SET timeout 1 MASTERAUTH pw requirepass pw"), [5, 7]);
+        assert_eq!(hidden("CONFIG SET primaryauth pw"), [3]);
         assert_eq!(hidden("CONFIG SET join host:1/secret"), [3]);
         assert_eq!(hidden("MIGRATE host 1 key 0 10 AUTH2 user pw"), [7, 8]);
         assert_eq!(hidden("SESSION.USE 00ff secret"), [2]);

@@ -262,6 +262,9 @@ fn write_server(shared: &Shared, text: &mut Exposition) {
     );
     let help = "1 while the server follows a source with REPLICAOF and has no link to it, or replication has stopped.";
     text.single("corering_source_link_down", GAUGE, help, u8::from(shared.replica.is_link_down()));
+    let help = "Replication offset up to which the writes of the source of REPLICAOF are applied, or 0. The lag is the source's master_repl_offset minus this.";
+    let offset = shared.replica.status.lock().as_ref().map_or(0, |link| link.offset);
+    text.single("corering_source_offset_bytes", GAUGE, help, offset);
     let sum = shared.stats.total();
     for (name, help, value) in [
         ("corering_connections_total", "Connections accepted.", sum.connections),

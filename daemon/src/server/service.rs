@@ -95,11 +95,15 @@ impl Service {
             functions::load_stored_libraries(&client, &shared.scripts.functions)?;
         }
         *shared.latest.lock() = Arc::downgrade(shared);
-        shared.services.configure_eviction(&client);
         let lock_sessions = Arc::clone(&shared.lock_sessions);
         client.on_lock_lost(move |lost| lock_sessions.notify_lock_lost(lost));
         metrics.set_server(shared);
-        if shared.cluster.is_none() { follow::resume(shared) } else { Ok(()) }
+        if shared.cluster.is_none() {
+            follow::resume(shared)?;
+        }
+        // Only now, because a server that follows a source evicts nothing.
+        shared.services.configure_eviction(&client);
+        Ok(())
     }
 
     /// Serves until there is a reason to stop.

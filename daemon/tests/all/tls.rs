@@ -384,6 +384,32 @@ fn a_connection_of_tls_1_2_has_no_limit_on_its_records() {
 }
 
 #[test]
+fn tls_protocols_limits_the_versions() {
+    let ca = TestCa::new();
+    let files = ca.issue("server", "localhost");
+    let server = Server::standalone(&[&flags("optional", &files)[..], &["--tls-protocols", "tlsv1.3"]].concat());
+    let accepted = || [&TLS12, &TLS13].map(|it| ca.client_with_version(it, &server, "localhost", None).is_ok());
+    assert_eq!(accepted(), [false, true]);
+    let mut client = server.client();
+    for (versions, expected) in [("TLSv1.2", [true, false]), ("TLSv1.2 TLSv1.3", [true, true])] {
+        assert_eq!(client.call_raw(&["CONFIG", "SET", "tls-protocols", versions]), b"+OK\r\n");
+        assert_eq!(accepted(), expected, "{versions}");
+    }
+    assert!(client.text("CONFIG SET tls-protocols TLSv1.1").contains("TLSv1.2"));
+}
+
+#[test]
+fn tls_auth_clients_tells_whether_a_certificate_is_required() {
+    let ca = TestCa::new();
+    let server = Server::standalone(&flags("optional", &ca.issue("server", "localhost")));
+    let mut client = server.client();
+    client.ok("CONFIG SET tls-auth-clients yes");
+    assert!(client.call_raw(&["CONFIG", "GET", "tls-auth-clients"]).ends_with(b"\nno\r\n"));
+    client.ok(&format!("CONFIG SET tls-ca-cert-file {}", ca.path("ca.crt").display()));
+    assert!(client.call_raw(&["CONFIG", "GET", "tls-auth-clients"]).ends_with(b"\nyes\r\n"));
+}
+
+#[test]
 fn the_tools_trust_the_certificates_of_ssl_cert_file() {
     let ca = TestCa::new();
     let server = Server::standalone(&flags("yes", &ca.issue("server", "127.0.0.1")));

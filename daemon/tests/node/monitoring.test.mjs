@@ -103,6 +103,12 @@ test("each alert fires for its fault alone, and each query of the dashboard has 
             [...input(rules), { series: `${LAST_BACKUP}{job="corering",instance="alone"}`, values: "-100000+0x70" }],
             expect(firing, ['{alertname="CoreringBackupIsOld"}']),
         ),
+        // A new server has 26 hours for its first backup.
+        scenario(
+            [{ series: `${LAST_BACKUP}{job="corering",instance="new"}`, values: "0+0x1700" }],
+            { ...expect(firing, []), eval_time: "26h" },
+            { ...expect(firing, ['{alertname="CoreringBackupIsOld"}']), eval_time: "28h" },
+        ),
         scenario(input(dashboard), ...queries.map((query) => expect(`group(${query})`, ["{}"]))),
     ];
     writeFileSync(

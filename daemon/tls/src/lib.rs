@@ -12,12 +12,13 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::SingleCertAndKey;
+use rustls::version::{TLS12, TLS13};
 use rustls::{ServerConfig, SupportedCipherSuite};
 
 use crate::certificates::ClientVerifier;
 pub use crate::certificates::with_key as certified_key;
 use corering_acl::redact::redacted_path;
-use corering_exec::config::{Settings, TlsMode};
+use corering_exec::config::{Settings, TlsMode, TlsVersion};
 
 #[derive(Clone)]
 pub struct Tls {
@@ -51,8 +52,13 @@ impl Tls {
         let key = PrivateKeyDer::from_pem_file(&key_file)
             .map_err(|error| format!("tls-key-file {}: {error}", redacted_path(&key_file)))?;
         let provider = Arc::new(provider());
+        let versions = match settings.tls_version {
+            None => &[&TLS13, &TLS12][..],
+            Some(TlsVersion::V1_2) => &[&TLS12],
+            Some(TlsVersion::V1_3) => &[&TLS13],
+        };
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()
+            .with_protocol_versions(versions)
             .map_err(|error| format!("tls: {error}"))?;
         let builder = match &settings.tls_ca_cert_file {
             None => builder.with_no_client_auth(),

@@ -68,7 +68,7 @@ impl Settings {
             ),
         ];
         let describe = |problem| format!("encryption-key-file: the key in {} {problem}", redacted_path(path));
-        problems.into_iter().filter_map(|(applies, problem)| applies.then(|| describe(problem))).collect()
+        problems.into_iter().filter(|(applies, _)| *applies).map(|(_, problem)| describe(problem)).collect()
     }
 
     /// Reads the key from `encryption-key-file`, or else from the systemd credential.

@@ -20,7 +20,7 @@ pub use self::layers::{ConfigError, LoadedSettings, Source, load};
 pub use self::redis_flags::redis_flags;
 pub use self::scope::cluster_parameters;
 pub use self::secrets::{REDACTED, SECRET_SETTINGS};
-pub use self::settings::{DebugCommand, LogFormat, LogLevel, OutputLimit, Settings, TlsMode};
+pub use self::settings::{DebugCommand, LogFormat, LogLevel, OutputLimit, Settings, TlsMode, TlsVersion};
 pub use self::table::{Mutability, SETTINGS, Setting, find};
 pub use self::values::BadValue;
 

@@ -167,7 +167,7 @@ pub static REDIS_SETTINGS: &[RedisSetting] = &[
     row("syslog-enabled", "no", Fixed),
     row("syslog-facility", "local0", Fixed),
     row("syslog-ident", "redis", Fixed),
-    row("tls-auth-clients", "yes", OneOf(&["no", "yes", "optional"])),
+    row("tls-auth-clients", "no", OneOf(&["no", "yes", "optional"])),
     row("tls-ca-cert-dir", "", Fixed),
     row("tls-ciphers", "", Fixed),
     row("tls-ciphersuites", "", Fixed),
@@ -177,7 +177,6 @@ pub static REDIS_SETTINGS: &[RedisSetting] = &[
     row("tls-key-file-pass", "", Fixed),
     row("tls-port", "0", Fixed),
     row("tls-prefer-server-ciphers", "no", Fixed),
-    row("tls-protocols", "", Fixed),
     row("tls-session-cache-size", "20480", INT),
     row("tls-session-cache-timeout", "300", INT),
     row("tls-session-caching", "yes", YesNo),
@@ -215,6 +214,10 @@ pub static REDIS_ALIASES: &[(&str, &str)] = &[
 
 impl RedisSetting {
     pub fn get(&self, settings: &Settings) -> String {
+        // An audit must learn what is enforced, whatever was set.
+        if self.name == "tls-auth-clients" {
+            return values::print_yes_no(settings.tls_ca_cert_file.is_some());
+        }
         settings.redis.get(self.name).cloned().unwrap_or_else(|| self.default.to_owned())
     }
 
@@ -310,6 +313,7 @@ pub fn hint(name: &str) -> Option<&'static str> {
         "daemonize" | "supervised" | "pidfile" => {
             "leave it out: the server runs in the foreground, under systemd or your shell"
         }
+        "tls-auth-clients" => "leave it out: clients need a certificate exactly if `tls-ca-cert-file` is set",
         "tls-port" => "leave it out: `tls = \"yes\"` or \"optional\" enables TLS on the normal port",
         "replicaof" | "slaveof" => "leave it out, and send the command REPLICAOF once: the server remembers it",
         "databases" => "leave it out: there are always 16",

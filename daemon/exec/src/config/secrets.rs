@@ -7,12 +7,15 @@ pub const REDACTED: &str = "(redacted)";
 
 /// Settings whose given value is not repeated in a message, in MONITOR or in SLOWLOG. The content of
 /// a file with a secret may have been given in place of its path.
-pub const SECRET_SETTINGS: [&str; 11] = [
+pub const SECRET_SETTINGS: [&str; 13] = [
     "cluster-secret-file",
     "encryption-key-file",
     "join",
     "masterauth",
     "masteruser",
+    // Valkey's names, which are refused.
+    "primaryauth",
+    "primaryuser",
     "requirepass",
     "tls-client-key-file",
     "tls-client-key-file-pass",

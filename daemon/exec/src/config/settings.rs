@@ -40,6 +40,12 @@ pub enum TlsMode {
     Yes,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TlsVersion {
+    V1_2,
+    V1_3,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum LogLevel {
     Error,
@@ -87,6 +93,8 @@ pub struct Settings {
     pub tls_key_file: Option<PathBuf>,
     /// CAs that must have signed client certificates; `None`: no certificate is required.
     pub tls_ca_cert_file: Option<PathBuf>,
+    /// The only version of TLS that clients may use; `None`: both.
+    pub tls_version: Option<TlsVersion>,
     pub unixsocket: Option<PathBuf>,
     /// Permission bits of the socket file.
     pub unixsocketperm: u32,
@@ -209,6 +217,7 @@ impl Default for Settings {
             tls_cert_file: None,
             tls_key_file: None,
             tls_ca_cert_file: None,
+            tls_version: None,
             unixsocket: None,
             unixsocketperm: 0o700,
             tcp_backlog: 511,

@@ -104,6 +104,8 @@ pub static SETTINGS: &[Setting] = &[
         |s, v| { s.tls_key_file = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.tls_key_file)),
     row("tls-ca-cert-file", "FILE", "Require client certificates signed by a CA in this file", AtRuntime,
         |s, v| { s.tls_ca_cert_file = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.tls_ca_cert_file)),
+    row("tls-protocols", "VERSIONS", "TLS versions that clients may use: TLSv1.2, TLSv1.3 or both [default: both]", AtRuntime,
+        |s, v| { s.tls_version = values::tls_version(v)?; Ok(()) }, |s| values::print_tls_version(s.tls_version)),
     row("unixsocket", "PATH", "Also listen on this Unix socket", AtStart,
         |s, v| { s.unixsocket = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.unixsocket)),
     row("unixsocketperm", "OCTAL", "Permissions of the Unix socket [default: 700]", AtStart,

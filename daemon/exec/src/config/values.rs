@@ -10,7 +10,7 @@ use corering_engine::{Compression, Durability, EvictionPolicy};
 use corering_resp::number::parse_bytes;
 
 use super::events::EventClasses;
-use super::settings::{DebugCommand, LogFormat, LogLevel, OutputLimit, TlsMode};
+use super::settings::{DebugCommand, LogFormat, LogLevel, OutputLimit, TlsMode, TlsVersion};
 
 /// The reason why a setting's value is invalid.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -166,6 +166,26 @@ pub(super) fn print_tls_mode(mode: TlsMode) -> String {
         TlsMode::No => "no",
         TlsMode::Optional => "optional",
         TlsMode::Yes => "yes",
+    }
+    .to_owned()
+}
+
+/// Parses a list of versions, as Redis takes it. Returns `None` if it allows both, or is empty.
+pub(super) fn tls_version(text: &str) -> Result<Option<TlsVersion>, BadValue> {
+    let names = text.split_ascii_whitespace().map(|word| one_of(word, &["TLSv1.2", "TLSv1.3"]));
+    let names = names.collect::<Result<Vec<_>, _>>()?;
+    Ok(match (names.contains(&"TLSv1.2"), names.contains(&"TLSv1.3")) {
+        (true, false) => Some(TlsVersion::V1_2),
+        (false, true) => Some(TlsVersion::V1_3),
+        _ => None,
+    })
+}
+
+pub(super) fn print_tls_version(version: Option<TlsVersion>) -> String {
+    match version {
+        None => "",
+        Some(TlsVersion::V1_2) => "TLSv1.2",
+        Some(TlsVersion::V1_3) => "TLSv1.3",
     }
     .to_owned()
 }

@@ -57,13 +57,22 @@ fn a_replica_follows_resumes_and_takes_over() {
 #[test]
 fn maxmemory_applies_only_once_the_move_is_complete() {
     let Some(redis) = start_redis(SERVERS[0], &[]) else { return };
-    let server = Server::standalone(&["--maxmemory", "100kb", "--maxmemory-policy", "allkeys-lru"]);
+    let dir = tempfile::tempdir().unwrap();
+    let start =
+        || Server::start_in(&dir.path().join("data"), &["--maxmemory", "100kb", "--maxmemory-policy", "allkeys-lru"]);
+    let mut server = start();
     let (mut source, mut replica) = (redis.client(), server.client());
     replica.ok(&format!("REPLICAOF 127.0.0.1 {}", redis.port));
     for round in 0..2 {
         (0..100).for_each(|number| source.ok(&format!("SET {round}:{number} {}", "x".repeat(5000))));
         catch_up(&mut replica, &mut source);
     }
+    drop(redis);
+    for _ in 0..8 {
+        assert!(server.stop().success());
+        server = start();
+    }
+    let mut replica = server.client();
     assert_eq!(replica.integer("DBSIZE"), 200);
     assert_eq!(replica.cmd("CACHE.STATS"), Value::Array(Vec::new()), "no limit is in force");
     replica.ok("REPLICAOF NO ONE");
@@ -157,6 +166,8 @@ fn an_interrupted_transaction_runs_once_on_a_key_that_only_the_source_may_expire
     until("replication stops", || info(&mut replica, "master_link_error").contains("command JSON.SET"));
     let page = scrape(metrics_port(&server));
     assert!(page.contains("\ncorering_refuses_writes 1") && page.contains("\ncorering_source_link_down 1"), "{page}");
+    let offset = info(&mut replica, "slave_repl_offset");
+    assert!(offset != "0" && page.contains(&format!("\ncorering_source_offset_bytes {offset}\n")), "{page}");
     assert!(replica.text("REPLICAOF NO ONE").contains("later writes are missing"));
     assert!(replica.text("INCR k").starts_with("READONLY"));
     replica.ok("CONFIG SET replica-allow-incomplete yes");
