@@ -194,6 +194,8 @@ impl ShardCore {
         let next = self.memory.next(self.order);
         let full = std::mem::replace(&mut self.memory, next);
         if full.table().is_empty() {
+            // Its commits have inserted nothing, but the manifest must name them when the log is trimmed.
+            self.memory.advance_max_ts(full.table().max_ts());
             self.publish();
             return;
         }

@@ -329,3 +329,25 @@ fn reused_segments_are_no_torn_tail_after_a_clean_close() {
         engine.close().unwrap();
     }
 }
+
+/// The close trims a large log past a part that has left its memtable empty. A small log keeps its part.
+#[test]
+fn a_database_opens_after_a_last_commit_with_empty_parts() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = || Options { shards: Some(3), durability: Durability::None, ..Options::default() };
+    let engine = Engine::open(dir.path(), options()).unwrap();
+    let (client, value) = (engine.client(), vec![b'x'; 100_000]);
+    for _ in 0..800 {
+        client.put(Keyspace::DEFAULT, b"a", &value, WriteOptions::default()).wait().unwrap();
+    }
+    engine.checkpoint().unwrap();
+    let mut tx = client.begin(Default::default()).unwrap();
+    assert!(tx.scan(ScanRange::prefix(Keyspace::DEFAULT, b"zz"), 1).unwrap().is_empty());
+    tx.put(Keyspace::DEFAULT, b"x", b"1").unwrap();
+    tx.prepare("x").wait().unwrap();
+    drop(tx);
+    engine.close().unwrap();
+    let engine = Engine::open(dir.path(), options()).unwrap();
+    assert_eq!(engine.client().prepared().wait().unwrap().len(), 1);
+    engine.close().unwrap();
+}
