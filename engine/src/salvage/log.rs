@@ -22,10 +22,10 @@ use corering_format::segment::{DecodedSegmentHeader, SEGMENT_HEADER_LEN};
 use corering_format::{frame, segment};
 use corering_lsm::Memtable;
 use corering_runtime::{BLOCK, Mapping, OpenMode};
-use corering_wal::LogIdentity;
 use corering_wal::encryption::plain_frames;
 use corering_wal::journal_file::JournalContents;
 use corering_wal::log_buffer::{find_slots, open_log_buffer};
+use corering_wal::{LogIdentity, SegmentDir, segment_marker};
 
 use super::{Losses, SourceDb};
 use crate::shard::replay::Replay;
@@ -151,7 +151,7 @@ fn find_batches(
     losses: &mut Losses<'_>,
 ) -> (BTreeMap<Lsn, Batch>, Lsn) {
     let dir = ShardPaths::of(shard).wal;
-    let (mut found, mut durable_mark) = (BTreeMap::<Lsn, Batch>::new(), from);
+    let (mut found, mut durable_mark, mut last_read) = (BTreeMap::<Lsn, Batch>::new(), from, None);
     let names = source_db.fs.list(&dir).unwrap_or_else(|error| {
         losses.add(source_db.fs.root().join(&dir), 0, format!("cannot be listed: {error}"));
         Vec::new()
@@ -204,6 +204,20 @@ fn find_batches(
             // A corrupt length must not hide the batches that follow.
             at += if verify_body(&header, &file.bytes[at..at + len]) { len } else { BLOCK };
         }
+        last_read = last_read.max(base.map(|_| sequence));
+    }
+    // No other segment shows how far the last one went.
+    let id = LogIdentity { db_id: source_db.db_id, shard };
+    let dir =
+        SegmentDir { fs: Arc::clone(&source_db.fs), path: dir, id, segment_bytes: BLOCK as u64, history_bytes: 0 };
+    if let Ok(Some(last)) = segment_marker::read(&dir)
+        && last_read < Some(last.sequence)
+    {
+        let what = format!(
+            "the last segment of shard {shard} is lost, with any writes from log position {} on",
+            last.base_lsn.max(from)
+        );
+        losses.add(dir.full_path(&dir.file_path(last.sequence)), 0, what);
     }
     (found, durable_mark)
 }

@@ -130,6 +130,29 @@ fn data_is_salvaged_without_a_superblock_or_manifest() {
 }
 
 #[test]
+fn a_lost_log_segment_is_reported_or_harmless() {
+    let dir = tempfile::tempdir().unwrap();
+    let (rows, mut lossy) = (create_database(dir.path()), 0);
+    for segment in fs::read_dir(dir.path().join("whole/shard-0000/wal")).unwrap().map(Result::unwrap) {
+        for len in [None, Some(0), Some(segment.metadata().unwrap().len() as usize)] {
+            let shard = copy_to_damage(dir.path()).join("shard-0000");
+            let path = shard.join("wal").join(segment.file_name());
+            len.map_or_else(|| fs::remove_file(&path), |len| fs::write(&path, vec![0; len])).unwrap();
+            // These have copies of the latest writes.
+            fs::write(shard.join("stage"), []).unwrap();
+            fs::write(shard.with_file_name("journal"), []).unwrap();
+            let report = salvage(&dir.path().join("damaged"), &dir.path().join("listed"), &mut |_| {}).unwrap();
+            fs::remove_dir_all(dir.path().join("listed")).unwrap();
+            let is_whole = run_salvage(dir.path()).1 == rows;
+            let is_listed = report.losses.iter().any(|loss| loss.path.starts_with(shard.join("wal")));
+            assert!(is_whole || is_listed, "{} as {len:?}: {:?}", path.display(), report.losses);
+            lossy += usize::from(!is_whole);
+        }
+    }
+    assert!(lossy >= 3, "no segment was needed");
+}
+
+#[test]
 fn salvage_keeps_expiries_and_commit_numbers_keep_increasing() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Engine::open(dir.path().join("damaged"), options()).unwrap();
