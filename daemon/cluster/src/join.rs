@@ -543,12 +543,12 @@ fn try_update_info(node: &Node, info: &NodeInfo) -> bool {
 }
 
 /// Converts the directory of a stopped node into a standalone database. The node never rejoins.
-pub fn convert_to_standalone(dir: &NodeDir) -> Result<(), Failure> {
+pub fn convert_to_standalone(dir: &NodeDir, options: Options) -> Result<(), Failure> {
     if !dir.join(NODE_FILE).exists() {
         return Err(Failure::usage(format!("{} is not the directory of a cluster node", dir.display())));
     }
     let _lock = DirectoryLock::acquire(dir)?;
-    let options = Options { create_if_missing: false, ..Options::default() };
+    let options = Options { create_if_missing: false, ..options };
     run_on_thread(dir, "corering-alone", move |host, executor| {
         Box::pin(async move { make_standalone(&host, options, executor).await })
     })?;

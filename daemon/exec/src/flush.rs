@@ -97,6 +97,8 @@ pub fn finish_interrupted(client: &Client) -> Result<(), Error> {
                 to = databases.end - 1,
                 "emptying databases: resuming a FLUSHDB or FLUSHALL that a shutdown or crash interrupted"
             );
+            // Keys that are lost to a damaged block must not keep the server from starting.
+            let client = &client.skipping_damaged_blocks();
             let sweep = Sweep { client, databases, options: WriteOptions::default(), yield_now: || future::ready(()) };
             // Nobody can resolve a prepared transaction before the server has started, so its keys stay.
             sweep.delete_all(&snapshot, upto, &client.intents()).await?;

@@ -11,6 +11,7 @@ use corering_cluster::node_dir::NodeDir;
 use corering_cluster::operator::Refusal;
 use corering_cluster::status::ADMIN_CLIENT;
 use corering_cluster::{join, operator, transfer};
+use corering_engine::Options;
 use corering_engine::raft::Algorithm;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
@@ -71,6 +72,10 @@ pub fn command() -> Command {
                 .about("Convert a stopped node's directory into a standalone database, keeping all of its data")
                 .arg(super::encryption::key_flag())
                 .arg(super::cluster_groups::group_flag())
+                .arg(super::cluster_groups::switch(
+                    "skip-damaged-blocks",
+                    "Go on even if locks or other records were lost with a damaged block",
+                ))
                 .arg(Arg::new("dir").value_name("DIR").required(true).value_parser(value_parser!(PathBuf))),
         )
 }
@@ -106,11 +111,13 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
         Some(("alone", matches)) => {
             let dir = matches.get_one::<PathBuf>("dir").cloned().unwrap_or_default();
             let dir = NodeDir::new(dir, super::encryption::key(matches)?);
+            let options =
+                Options { skip_damaged_blocks: matches.get_flag("skip-damaged-blocks"), ..Options::default() };
             if let Some(names) = matches.get_many::<String>("group") {
-                return super::cluster_groups::recover(&dir, &Vec::from_iter(names.map(String::as_str)));
+                return super::cluster_groups::recover(&dir, &Vec::from_iter(names.map(String::as_str)), &options);
             }
             let last = crate::cli::last_entry::LastEntry::read(&dir);
-            join::convert_to_standalone(&dir)?;
+            join::convert_to_standalone(&dir, options)?;
             if let Ok(Some(last)) = last {
                 exit::print(format_args!("{last}\n"))?;
             }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use corering_cluster::groups::recovery;
 use corering_cluster::node_dir::NodeDir;
+use corering_engine::Options;
 use corering_exec::exit::{self, Failure};
 use corering_resp::Value;
 use serde_json::json;
@@ -16,7 +17,7 @@ use super::cluster::{call, field, items, request_with_retry, text};
 /// A split or a leadership transfer leaves a group without a leader for less than this.
 const LEADER_WAIT: Duration = Duration::from_secs(3);
 
-fn switch(name: &'static str, help: &'static str) -> Arg {
+pub fn switch(name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
 }
 
@@ -72,8 +73,8 @@ pub fn run(name: &str, matches: &ArgMatches) -> Result<(), Failure> {
     exit::print(format_args!("{}\n", request_with_retry(matches, &request)?))
 }
 
-pub fn recover(dir: &NodeDir, names: &[&str]) -> Result<(), Failure> {
-    let groups = Vec::from_iter(recovery::recover(dir, names)?.iter().map(ToString::to_string)).join(", ");
+pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<(), Failure> {
+    let groups = Vec::from_iter(recovery::recover(dir, names, options)?.iter().map(ToString::to_string)).join(", ");
     exit::print(format_args!(
         "This node is now the only voter of the groups {groups}. Writes that it had not received are lost.\n\
          Start it, run `corering cluster remove` for each lost node, and never start those again.\n"

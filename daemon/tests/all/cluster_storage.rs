@@ -245,7 +245,7 @@ fn a_server_that_has_lost_its_own_records_starts_only_if_told_to() {
         assert!(server.stop().success());
         damage_marked_blocks(server.dir());
         let (status, log) = start(&[]).err().unwrap_or_else(|| panic!("{requests:?}: the server has started"));
-        assert!(status.code() == Some(2) && log.contains("damaged block"), "{requests:?}: {status}: {log}");
+        assert!(status.code() == Some(2) && log.contains("set `skip-damaged-blocks`"), "{requests:?}: {status}: {log}");
         start(&["--skip-damaged-blocks", "yes"]).unwrap().client().ok("SET key value");
     }
 }
@@ -267,6 +267,25 @@ fn a_compaction_notices_damage_to_a_block_that_was_read_before() {
 }
 
 #[test]
+fn the_last_replica_can_be_made_standalone_without_its_lost_locks() {
+    let mut cluster = Cluster::unstarted(&["--compression", "none"]);
+    cluster.start(0, &[]);
+    let mut client = Client::connect(cluster.port(0));
+    HOLD_LOCK.iter().for_each(|line| assert!(!client.cmd(line).is_error(), "{line}"));
+    cluster.invitation("start");
+    assert!(!set(&cluster, 0, 100).is_error());
+    cluster.nodes[0] = None;
+    let dir = cluster.dir(0);
+    damage_marked_blocks(&dir);
+    let alone = |flags: &[&str]| corering(&[&["cluster", "alone", dir.to_str().unwrap()], flags].concat());
+    assert_eq!(alone(&[]).status.code(), Some(2));
+    let output = alone(&["--skip-damaged-blocks"]);
+    assert!(output.status.success(), "{output:?}");
+    cluster.start(0, &["--skip-damaged-blocks", "yes"]);
+    assert_eq!(Client::connect(cluster.port(0)).cmd("GET key:0"), Value::Bulk(value(0, 100)));
+}
+
+#[test]
 fn a_replica_that_has_lost_a_lock_is_rebuilt_instead_of_leading() {
     let mut cluster = Cluster::bootstrap_after(&["--compression", "none"], |cluster| {
         let mut client = Client::connect(cluster.port(0));
@@ -274,13 +293,14 @@ fn a_replica_that_has_lost_a_lock_is_rebuilt_instead_of_leading() {
     });
     cluster.stop(1);
     damage_marked_blocks(&cluster.dir(1));
+    let before = std::fs::read(cluster.dir(1).with_extension("log")).unwrap().len();
     cluster.start(1, &[]);
     until("node 1 gets a snapshot", || {
         let _ = cluster.run(&["cluster", "lead", "1"]);
         log(&cluster, 1).matches("joined the cluster").count() == 2
     });
     let text = log(&cluster, 1);
-    assert!(!text[..text.rfind("joined the cluster").unwrap()].contains("serving clients"), "{text}");
+    assert!(!text[before..text.rfind("joined the cluster").unwrap()].contains("serving clients"), "{text}");
     cluster.await_voters(NODES);
     transfer_leadership(&cluster, 1);
     let info = call(&cluster, &["LOCK.INFO", "MARKED"]);

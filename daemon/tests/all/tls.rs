@@ -391,7 +391,8 @@ fn tls_protocols_limits_the_versions() {
     let accepted = || [&TLS12, &TLS13].map(|it| ca.client_with_version(it, &server, "localhost", None).is_ok());
     assert_eq!(accepted(), [false, true]);
     let mut client = server.client();
-    for (versions, expected) in [("TLSv1.2", [true, false]), ("TLSv1.2 TLSv1.3", [true, true])] {
+    for (versions, expected) in [("both", [true, true]), ("TLSv1.2", [true, false]), ("TLSv1.2 TLSv1.3", [true, true])]
+    {
         assert_eq!(client.call_raw(&["CONFIG", "SET", "tls-protocols", versions]), b"+OK\r\n");
         assert_eq!(accepted(), expected, "{versions}");
     }

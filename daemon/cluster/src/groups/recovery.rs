@@ -37,7 +37,7 @@ pub fn stored_replicas(dir: &NodeDir) -> Result<BTreeMap<GroupId, Arc<dyn Host>>
 }
 
 /// Makes this node the only voter of the named groups. `all` names each of which it has a replica.
-pub fn recover(dir: &NodeDir, names: &[&str]) -> Result<Vec<GroupId>, Failure> {
+pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<Vec<GroupId>, Failure> {
     let _lock = dir.exclude_node()?;
     if !crate::join::is_node(dir)? || !dir.join(NODE_FILE).exists() || stored_slots(&dir.host()?.fs())?.is_none() {
         return Err(Failure::usage(format!("{} does not belong to a cluster with several groups", dir.display())));
@@ -57,10 +57,11 @@ pub fn recover(dir: &NodeDir, names: &[&str]) -> Result<Vec<GroupId>, Failure> {
     // A split in a replica's log adds another replica.
     while let Some(group) = stored()?.into_iter().find(|group| is_named(group) && !done.contains(group)) {
         check(group)?;
+        let options = options.clone();
         run_on_thread(dir, "corering-alone", move |root, executor| {
             Box::pin(async move {
                 let (host, child_host) = (host_of(&root, group)?, |slots| host_of(&root, GroupId::of(slots)));
-                make_sole_voter(&host, &host.fs().root(), Options::default(), &executor, &child_host).await
+                make_sole_voter(&host, &host.fs().root(), options, &executor, &child_host).await
             })
         })?;
         done.push(group);

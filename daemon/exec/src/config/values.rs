@@ -172,9 +172,10 @@ pub(super) fn print_tls_mode(mode: TlsMode) -> String {
 
 /// Parses a list of versions, as Redis takes it. Returns `None` if it allows both, or is empty.
 pub(super) fn tls_version(text: &str) -> Result<Option<TlsVersion>, BadValue> {
-    let names = text.split_ascii_whitespace().map(|word| one_of(word, &["TLSv1.2", "TLSv1.3"]));
+    let names = text.split_ascii_whitespace().map(|word| one_of(word, &["TLSv1.2", "TLSv1.3", "both"]));
     let names = names.collect::<Result<Vec<_>, _>>()?;
-    Ok(match (names.contains(&"TLSv1.2"), names.contains(&"TLSv1.3")) {
+    let allows = |name| names.contains(&name) || names.contains(&"both");
+    Ok(match (allows("TLSv1.2"), allows("TLSv1.3")) {
         (true, false) => Some(TlsVersion::V1_2),
         (false, true) => Some(TlsVersion::V1_3),
         _ => None,
