@@ -54,6 +54,28 @@ fn a_watch_resumes_on_the_new_leader() {
     }
 }
 
+/// A restart starts a log segment, and a new leader compacts the log.
+#[test]
+fn a_watch_resumes_after_a_rolling_restart() {
+    let mut cluster = Cluster::new(&[]);
+    let mut client = Client::connect(cluster.port(cluster.leader()));
+    let from = client.cmd("KEY.WATCH k").as_array().unwrap()[1].as_integer().unwrap();
+    client.integer("KEY.UNWATCH");
+    client.ok("SET k before");
+    for node in 0..3 {
+        cluster.stop(node);
+        cluster.start(node, &[]);
+        Client::connect(cluster.port(cluster.leader())).ok("SET other 1");
+    }
+    for node in 0..3 {
+        cluster.move_leader_to(node);
+        let mut watcher = Client::connect(cluster.port(node));
+        watcher.cmd(&format!("KEY.WATCH k FROM {from}"));
+        let shown = String::from_utf8_lossy(&watcher.raw_reply().unwrap()).into_owned();
+        assert!(shown.contains("before"), "node {node}: {shown}");
+    }
+}
+
 #[test]
 fn writes_at_durability_none_need_no_quorum_and_survive_a_leadership_transfer() {
     // The lease lasts 3.5 s.

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use corering_resp::Value;
 
-use crate::cluster_groups::{HISTORY, TAGS, admin, expect, grow, text};
+use crate::cluster_groups::{TAGS, admin, expect, grow, text};
 use crate::common::cluster::Cluster;
 use crate::common::{Client, SetOnDrop, until};
 
 fn one_node() -> Cluster {
-    let mut cluster = Cluster::unstarted(&["--groups-per-node", "4", HISTORY]);
+    let mut cluster = Cluster::unstarted(&["--groups-per-node", "4"]);
     cluster.start(0, &[]);
     cluster.invitation("start");
     until("commands outlive its engine", || cluster.logs().contains("now apply to all nodes"));

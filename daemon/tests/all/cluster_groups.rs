@@ -13,12 +13,9 @@ use crate::common::{Client, Server, SetOnDrop, corering, until};
 pub const TAGS: [&str; 4] = ["b", "c", "d", "a"];
 
 /// Fifteen unoptimized replicas need a longer `CORERING_TEST_FAILOVER_MS` on a busy machine.
-/// A split compacts the log, so a watch that must outlast one needs history (docs/groups.md).
-pub const HISTORY: &str = "--history-bytes=16mb";
-
 pub fn three_nodes() -> Cluster {
     let failover: &str = std::env::var("CORERING_TEST_FAILOVER_MS").unwrap_or("1500".to_owned()).leak();
-    Cluster::new(vec!["--groups-per-node", "1", "--segment-bytes", "1mb", "--failover", failover, HISTORY].leak())
+    Cluster::new(vec!["--groups-per-node", "1", "--segment-bytes", "1mb", "--failover", failover].leak())
 }
 
 pub fn admin(cluster: &Cluster, args: &[&str]) -> String {

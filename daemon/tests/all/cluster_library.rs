@@ -13,7 +13,7 @@ use corering_engine::{
     WatchOptions, What, parse_integer,
 };
 
-use crate::cluster_groups::{HISTORY, TAGS, admin, expect, grow, text, three_nodes};
+use crate::cluster_groups::{TAGS, admin, expect, grow, text, three_nodes};
 use crate::common::cluster::Cluster;
 use crate::common::{Client, Server, SetOnDrop, until};
 
@@ -28,7 +28,7 @@ fn connect(cluster: &Cluster, login: &str, read_level: ReadLevel) -> Connection 
 }
 
 fn one_grown_node() -> Cluster {
-    let mut cluster = Cluster::unstarted(&["--groups-per-node", "4", "--segment-bytes", "1mb", HISTORY]);
+    let mut cluster = Cluster::unstarted(&["--groups-per-node", "4", "--segment-bytes", "1mb"]);
     cluster.start(0, &[]);
     cluster.invitation("start");
     grow(&cluster);

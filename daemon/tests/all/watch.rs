@@ -189,9 +189,7 @@ fn a_watch_resumes_after_a_crash() {
         client.ok(&format!("SET k {n}"));
     }
     server.kill();
-    // A restarted node soon has its old log in tables, and then retains it only as history.
-    let history: &[&str] = if server.is_node() { &["--history-bytes", "64mb"] } else { &[] };
-    let again = Server::start_in(server.dir(), &[&["--shards", "2"], history].concat());
+    let again = Server::start_in(server.dir(), &["--shards", "2"]);
     let mut client = Client::connect(again.port);
     client.cmd("HELLO 3");
     let (_, begun) = integer_pair(client.cmd(&format!("KEY.WATCH k FROM {from}")));

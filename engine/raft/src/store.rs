@@ -424,6 +424,9 @@ impl RaftStore {
 
     /// Compacts the log so that it starts after `prev`, where the membership is `config`. Retires
     /// the oldest segment that is no longer needed; see [`RaftStore::retire_oldest`].
+    ///
+    /// At least half a full segment before `prev` stays, for watches: a new leader and a split
+    /// compact the whole log just when they resume from it.
     pub async fn compact(
         &mut self,
         executor: &Rc<dyn Executor>,
@@ -431,7 +434,12 @@ impl RaftStore {
         config: &(LogIndex, Membership),
         retention: Retention,
     ) -> Result<()> {
-        let needed = self.live.iter().rfind(|live| live.prev <= prev).map_or(0, |live| live.sequence);
+        let (mut compacted, mut kept) = (self.live.iter().rev().filter(|live| live.prev <= prev).skip(1), 0);
+        let oldest_kept = compacted.find(|live| {
+            kept += live.capacity;
+            kept >= self.dir.segment_bytes / 2
+        });
+        let needed = oldest_kept.map_or(0, |live| live.sequence);
         if needed <= self.first_needed() {
             return Ok(());
         }

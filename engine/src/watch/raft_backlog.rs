@@ -28,7 +28,7 @@ pub async fn read_from_raft_log(
     group: &dyn LeaderGroup,
     executor: &Rc<dyn Executor>,
     queue: &WatchQueue,
-    from: CommitTs,
+    mut from: CommitTs,
     upto: CommitTs,
 ) -> Result<bool> {
     let compacted = || Error::Compacted { oldest: upto };
@@ -37,8 +37,16 @@ pub async fn read_from_raft_log(
     is_complete |= after == 0 && queue.starts_at_split;
     let (end, mut joiner) = (group.retained().end, ProposalAssembler::default());
     while after < end {
-        let entries;
-        (entries, after) = group.read(executor, after).await.ok_or_else(compacted)?;
+        let Some((entries, last)) = group.read(executor, after).await else {
+            // A compaction may have taken only entries that precede `from`.
+            let failed = after;
+            ((after, is_complete), joiner) = (find_start(group, executor, from).await, ProposalAssembler::default());
+            if after <= failed {
+                return Err(compacted());
+            }
+            continue;
+        };
+        after = last;
         for entry in entries {
             let Some(proposal) = joiner.add(&entry).map_err(damaged)? else { continue };
             let proposal = ProposalRef::decode(&proposal).map_err(damaged)?;
@@ -62,6 +70,7 @@ pub async fn read_from_raft_log(
                 queue.advance_catch_up(at);
                 queue.signal();
             }
+            from = from.max(proposal.head.through.min(upto));
         }
         executor.yield_now().await;
     }
@@ -100,4 +109,75 @@ fn changes_in(proposal: &ProposalRef<'_>, queue: &WatchQueue) -> std::result::Re
         walked.map_err(|bad| Damage::new(0, bad.to_string()))
     })?;
     Ok((begins_after, commits))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+    use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+    use corering_base::ids::Keyspace;
+    use corering_format::block::Op;
+    use corering_format::proposal::{ProposalHeader, ProposalWriter};
+    use corering_format::record::{OpRef, RecordRef, encode, encoded_len};
+    use corering_runtime::LocalFuture;
+    use corering_simulator::Sim;
+
+    use super::*;
+    use crate::shard::proposals::ReadEntries;
+    use crate::watch::hub::WatchHub;
+    use crate::watch::{Watch, WatchKeys};
+
+    const LAST: u64 = 10;
+
+    /// Entry `n` has commit `n`. Before read number `compacts_at`, the entries up to `through` are compacted.
+    struct ShrinkingLog {
+        reads: AtomicU64,
+        compacts_at: u64,
+        through: u64,
+    }
+
+    impl LeaderGroup for ShrinkingLog {
+        fn has_lease(&self) -> bool {
+            true
+        }
+
+        fn retained(&self) -> Range<u64> {
+            (if self.reads.load(Relaxed) > self.compacts_at { self.through } else { 0 })..LAST
+        }
+
+        fn read(&self, _: &Rc<dyn Executor>, after: u64) -> LocalFuture<'static, Option<ReadEntries>> {
+            self.reads.fetch_add(1, Relaxed);
+            let read = self.retained().contains(&after).then(|| (proposal(CommitTs(after + 1)), after + 1));
+            Box::pin(async move { read })
+        }
+    }
+
+    fn proposal(at: CommitTs) -> Vec<Arc<[u8]>> {
+        let mut writer = ProposalWriter::default();
+        let ops = || std::iter::once(OpRef { keyspace: Keyspace(0), key: b"k", change: Op::Delete });
+        let mut record = vec![0; encoded_len(&[], ops())];
+        encode(&mut record, at, &[], ops());
+        writer.push(&RecordRef::decode(&record).unwrap());
+        writer.finish(ProposalHeader { through: at, ..ProposalHeader::default() }, 1 << 10)
+    }
+
+    #[test]
+    fn a_compaction_during_catch_up_ends_a_watch_only_if_it_takes_unread_changes() {
+        const FROM: u64 = 4;
+        for (compacts_at, through) in (0..LAST).flat_map(|at| (0..LAST).map(move |through| (at, through))) {
+            let (sim, log) = (Sim::new(0), ShrinkingLog { reads: AtomicU64::new(0), compacts_at, through });
+            let keys = WatchKeys::Prefix(Vec::new()).into();
+            let queue = Arc::new(WatchQueue::new(Keyspace(0), keys, 1 << 20, CommitTs(FROM), 0));
+            let (executor, filled) = (sim.executor("reader"), Arc::clone(&queue));
+            let read =
+                async move { read_from_raft_log(&log, &executor, &filled, CommitTs(FROM), CommitTs(LAST)).await };
+            let result = sim.block_on(sim.spawn("reader", read)).unwrap();
+            let watch = Watch::new(queue, Arc::new(WatchHub::new(Arc::default(), 1)), 0, None);
+            let seen: Vec<u64> = std::iter::from_fn(|| watch.try_next().unwrap()).map(|event| event.at.0).collect();
+            let reached = compacts_at.max(FROM);
+            assert_eq!(result.is_ok(), through <= reached, "read {compacts_at}, through {through}: {result:?}");
+            assert_eq!(seen, Vec::from_iter(FROM + 1..=if result.is_ok() { LAST } else { reached }));
+        }
+    }
 }
