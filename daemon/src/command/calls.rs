@@ -197,7 +197,7 @@ impl Host for Caller {
     }
 
     fn is_stopping(&self) -> bool {
-        self.shared.services.is_stopping()
+        self.shared.services.is_stopping() || self.shared.registry.is_closing()
     }
 
     fn changed(&self) -> LocalFuture<'_, ()> {

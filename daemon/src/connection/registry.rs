@@ -353,6 +353,7 @@ pub struct Registry {
     wakers: Vec<Notifier>,
     last_id: AtomicU64,
     count: AtomicUsize,
+    is_closing: AtomicBool,
 }
 
 impl Registry {
@@ -363,7 +364,17 @@ impl Registry {
             wakers: (0..shards).map(|_| Notifier::default()).collect(),
             last_id: AtomicU64::new(0),
             count: AtomicUsize::new(0),
+            is_closing: AtomicBool::new(false),
         }
+    }
+
+    /// Tells the connections that the process stops, although the engines that serve them still run.
+    pub fn begin_close(&self) {
+        self.is_closing.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::Relaxed)
     }
 
     fn stripe_of(&self, id: u64) -> &Mutex<Clients> {

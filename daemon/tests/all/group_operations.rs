@@ -221,6 +221,26 @@ fn a_node_that_has_just_died_is_removed_and_one_that_is_elected_while_it_stops_c
 }
 
 #[test]
+fn a_stop_does_not_wait_for_the_library_clients_of_a_data_group() {
+    let mut cluster = first_node(&["--groups-per-node", "0", "--shutdown-timeout", "3600"], &[], |_| ());
+    (1..3).for_each(|node| join(&mut cluster, node, &[]));
+    cluster.await_voters(3);
+    admin(&cluster, &["grow"]);
+    admin(&cluster, &["split", "0"]);
+    admin(&cluster, &["balance"]);
+    let url = format!("corering://127.0.0.1:{}", cluster.port(cluster.leader()));
+    let db = corering_connect::Connection::connect(&url, Default::default()).unwrap();
+    let put = |key: &str| db.put(Default::default(), key.as_bytes(), b"", Default::default()).wait().unwrap();
+    // Two groups on three nodes: one of the followers leads one.
+    let leader = cluster.leader();
+    for node in [1, 2].map(|offset| (leader + offset) % 3) {
+        TAGS.into_iter().for_each(|key| _ = put(key));
+        cluster.stop(node);
+        cluster.start(node, &[]);
+    }
+}
+
+#[test]
 #[ignore = "slow; `make soak` runs it"]
 fn a_lost_quorum_is_reported_and_recovered_from_one_replica() {
     let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());

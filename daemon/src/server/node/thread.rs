@@ -115,6 +115,7 @@ impl NodeThreads {
 
     /// Accepts no more clients, and waits until this node's own have their replies and are closed.
     pub fn close_clients(&self, timeout: Duration) {
+        self.shared.registry.begin_close();
         self.shared.stop();
         self.balance.notify_all();
         wait_until(timeout, || self.shared.registry.count() == 0 && self.node.relayed.lock().is_empty());

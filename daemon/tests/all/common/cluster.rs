@@ -103,7 +103,8 @@ impl Cluster {
     pub fn launch(&self, index: usize, flags: &[&str]) -> Result<Server, (ExitStatus, String)> {
         let (port, cluster_port) = self.ports[index];
         let cluster_port = cluster_port.to_string();
-        let flags = [FLAGS, self.flags, &["--cluster-port", &cluster_port], flags].concat();
+        let defaults = Vec::from_iter(FLAGS.chunks(2).filter(|flag| !self.flags.contains(&flag[0]))).concat();
+        let flags = [&defaults, self.flags, &["--cluster-port", &cluster_port], flags].concat();
         Server::start_at(port, &self.dir(index), self.home.path(), &flags)
     }
 
