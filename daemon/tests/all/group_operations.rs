@@ -173,10 +173,11 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     assert!(tool(2, &["check"], &[&backup]).contains("08192/tables"));
     tool(2, &["restore"], &[&backup, &salvaged]);
     tool(2, &["salvage"], &[&backup, &salvaged]);
+    tool(0, &["check"], &[&salvaged]);
     let server = Server::start_in(&salvaged, &[]);
     let lengths = Vec::from_iter((0..20).map(|number| server.client().cmd(&format!("STRLEN key:{number}"))));
-    assert!(lengths.iter().filter(|it| **it != Value::Integer(100_000)).all(Value::is_error), "{lengths:?}");
-    assert!(lengths.iter().filter(|it| it.is_error()).count() <= 1, "{lengths:?}");
+    let lost = Vec::from_iter(lengths.iter().filter(|it| **it != Value::Integer(100_000)));
+    assert!(matches!(lost[..], [] | [Value::Integer(0)]), "{lengths:?}");
     std::fs::remove_dir_all(backup.join("08192")).unwrap();
     assert!(tool(2, &["check"], &[&backup]).contains("only the groups [00000, root]"));
 

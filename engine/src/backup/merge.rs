@@ -1,7 +1,7 @@
 //! Restores the backup of several groups as one standalone database.
 //!
-//! Guards: commit numbers start above those of all groups. A key that was in a damaged block stays
-//! unreadable.
+//! Guards: commit numbers start above those of all groups. A key that was in a damaged block never
+//! has an older value: a restore keeps it unreadable, and a salvage leaves it out.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -46,7 +46,7 @@ pub(super) async fn restore(
             copier.check_unless_gap(&open_backup_table(source, &table, &dir.join(backup_table_path(&table)))?).await?;
         }
     }
-    Ok(merge_groups(&copier, source, &groups, host).await?.report)
+    Ok(merge_groups(&copier, source, &groups, host, true).await?.report)
 }
 
 #[derive(Default)]
@@ -62,6 +62,7 @@ pub(crate) async fn merge_groups(
     source: &Arc<dyn Fs>,
     groups: &[GroupBackup],
     host: &Arc<dyn Host>,
+    keeps_gaps: bool,
 ) -> Result<Merged> {
     let (fs, mut merged) = (host.fs(), Merged::default());
     let root = &groups[groups.len() - 1].image;
@@ -98,7 +99,9 @@ pub(crate) async fn merge_groups(
             copy_own_keys(copier, source, group, &env, &mut manifest, &mut merged).await?;
         }
         add_prepared(copier, &prepared, &env, &mut manifest).await?;
-        add_gaps(copier, &merged.gaps[earlier_gaps..], &env, &mut manifest).await?;
+        if keeps_gaps {
+            add_gaps(copier, &merged.gaps[earlier_gaps..], &env, &mut manifest).await?;
+        }
         next_file = manifest.next_file;
         manifests.push(manifest);
     }

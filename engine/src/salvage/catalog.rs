@@ -23,7 +23,9 @@ pub(super) fn lost_names(client: &Client, occupied: &[Keyspace], losses: &[Loss]
             lost.push(format!("keyspace {number} is no longer listed, but still opens by its name \"{text}\""));
         }
     }
-    let is_unnamed = |keyspace: &&Keyspace| **keyspace >= Keyspace::FIRST_NAMED && !names.contains_key(keyspace);
+    let is_unnamed = |keyspace: &&Keyspace| {
+        **keyspace >= Keyspace::FIRST_NAMED && !Keyspace::OF_DAEMON.contains(keyspace) && !names.contains_key(keyspace)
+    };
     for keyspace in occupied.iter().filter(is_unnamed) {
         // A program may also have chosen this number itself.
         let entry = (CATALOG, number_key(*keyspace).to_vec());

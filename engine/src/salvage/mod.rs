@@ -153,7 +153,7 @@ fn salvage_groups(
     let host: Arc<dyn Host> = Arc::new(Machine::new(to, true)?);
     let host = fs.cipher().map(|cipher| cipher.attach_to_host(&host)).unwrap_or(host);
     let copier = TableCopier::urgent(InlineExecutor::executor(), &host.clock());
-    let merged = futures_lite::future::block_on(merge_groups(&copier, fs, &groups, &host))?;
+    let merged = futures_lite::future::block_on(merge_groups(&copier, fs, &groups, &host, false))?;
     merged.gaps.iter().for_each(|gap| losses.add_gap(fs.root(), 0, "a block is damaged", gap));
     let keys = audit_target(to, key, &Vec::from_iter(merged.keyspaces.take()), &mut losses)?;
     Ok(SalvageReport { shards: merged.report.shards, keys, losses: losses.list })
