@@ -67,6 +67,16 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     }
     let next = plan_drain(&status.members, &caught_up, target).map_err(Refusal::Refused)?;
     let number = target.node;
+    if let Some((one, other)) = node.broken_links(&status).into_iter().find(|link| ![link.0, link.1].contains(&number))
+    {
+        // A quorum without this node has at most one end of the link.
+        caught_up.retain(|id| status.members.iter().all(|member| member.id != *id || member.node != other));
+        plan_drain(&status.members, &caught_up, target).map_err(|_| {
+            Refusal::Refused(format!(
+                "writes would stop without node {number}: the link of nodes {one} and {other} is broken"
+            ))
+        })?;
+    }
     if target.id == status.id {
         let successor =
             leadership_transfer::best_successor(&status, node.failover).filter(|successor| !is_drained(successor));
