@@ -17,6 +17,8 @@ pub enum Unready {
     Silent,
     /// It responds, but does not store entries in time. That may be the leader itself.
     Behind,
+    /// It has a damaged table, and so may be unable to lead.
+    Damaged,
 }
 
 /// Times are by the monotonic clock, in nanoseconds.

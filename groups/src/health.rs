@@ -28,9 +28,11 @@ pub fn superseded_voters(members: &[Member]) -> impl Iterator<Item = &Member> {
 }
 
 impl LocalReplica {
-    /// At the leader: the replicas on which no commit can rely. Must be called regularly.
+    /// The replicas on which the group cannot rely; a follower knows only the damaged ones. Must be called regularly.
     pub fn unready(&self, status: &RaftStatus) -> Vec<(ReplicaId, Unready)> {
-        self.acknowledgements.lock().unready(status, self.host.clock().monotonic_ns())
+        let mut unready = self.acknowledgements.lock().unready(status, self.host.clock().monotonic_ns());
+        unready.extend(self.monitor.damaged(status).into_iter().map(|id| (id, Unready::Damaged)));
+        unready
     }
 
     pub(crate) fn unready_voters(&self) -> Vec<NodeId> {

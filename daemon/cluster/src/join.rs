@@ -51,6 +51,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub const REMOVED: &str = "this node was removed from its cluster. To add it again, start it with an empty directory \
     and a new invitation (`corering cluster invite`). To serve its old data separately, run `corering cluster alone`";
 
+pub const LOST_IDENTITY: &str = "this cluster node has lost its file `node` or `member`. Remove it from the cluster, \
+    and join again with an empty directory. If it has the last copy of the data, run `corering salvage`";
+
 /// The addresses and role that this node advertises to the others.
 #[derive(Clone, Debug)]
 pub struct AdvertisedAddresses {
@@ -252,6 +255,9 @@ pub fn join(
                 ticket: ticket(&identity.secret),
             });
         }
+    }
+    if targets.is_empty() && join.is_empty() {
+        return Err(Failure::new(exit::DAMAGED, format!("{}: {LOST_IDENTITY}", dir.display())));
     }
     if targets.is_empty() {
         let Some(invitation) = resolve_invitation(join, shared_secret, &tls, &should_stop)? else { return Ok(false) };

@@ -201,6 +201,9 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
         return Ok((None, json!({ "ask": leader.to_json() })));
     }
     let client = node.client().ok_or_else(wait)?;
+    if let Some(error) = client.table_damage() {
+        return Err(json!({ "wait": format!("the leader cannot send a snapshot: on node {}, {error}", leader.node) }));
+    }
     let (algorithm, level) = (node.root_group.algorithm(), node.root_group.feature_level());
     if request["feature_level"].as_u64().unwrap_or(0) < level.0.into() {
         let cause = format!("this node's release is too old for the cluster, which uses {algorithm}: upgrade the node");

@@ -323,7 +323,7 @@ impl Node {
     }
 
     /// Those between other voters that respond.
-    fn broken_links(&self, status: &RaftStatus) -> Vec<(NodeId, NodeId)> {
+    pub(crate) fn broken_links(&self, status: &RaftStatus) -> Vec<(NodeId, NodeId)> {
         let responds = |member: &&Member| member.id != status.id && !members::is_unresponsive(status, member);
         let voters = status.members.iter().filter(|member| member.is_voter).filter(responds);
         let missed = |member: &Member| Some((member.node, self.peers.peer(&NodeInfo::from_member(member)?.key).missed));
@@ -429,6 +429,14 @@ impl Cluster for Node {
             .iter()
             .map(|node| format!("node {node} is more than {UNRESPONSIVE_AFTER:?} behind in storing its log"));
         let mut weak = Vec::from_iter(slow);
+        let damaged = Vec::from_iter(status.members.iter().filter(|it| unready.contains(&(it.id, Unready::Damaged))));
+        let has_damaged_voter = damaged.iter().any(|member| member.is_voter);
+        for Member { node, is_voter, .. } in damaged {
+            weak.push(format!(
+                "node {node} has a damaged table, and only a healthy leader can rebuild it; see its log"
+            ));
+            behind.extend(Some(node.0).filter(|node| *is_voter && !behind.contains(node)));
+        }
         let links = if self.groups.is_grown() { Vec::new() } else { self.broken_links(&status) };
         for (one, other) in &links {
             weak.push(format!("the link of nodes {one} and {other} is broken, although both are running"));
@@ -441,8 +449,9 @@ impl Cluster for Node {
         let incoming = self.root_group.incoming_voters();
         status.members.iter_mut().for_each(|member| member.is_voter &= !incoming.contains(&member.id));
         let mut report = members::report(&status, transfers, behind);
-        if !links.is_empty() && status.leader == Some(status.id) {
-            report.advice = format!("a link between voters is broken; {} of them can fail", report.spare_voters);
+        if (has_damaged_voter || !links.is_empty()) && status.leader == Some(status.id) {
+            let cause = if has_damaged_voter { "not all voters are intact" } else { "a link between voters is broken" };
+            report.advice = format!("{cause}; {} of them can fail", report.spare_voters);
         }
         if quarantine.is_some() {
             // The member list still counts it as a voter.

@@ -255,8 +255,11 @@ impl ExpiryWorker {
     async fn scan(&self) -> Result<(), Error> {
         let field_expiry = &self.services.field_expiry;
         if !field_expiry.has_marker.load(Ordering::Relaxed) {
-            if self.client.get_with(METADATA, MARKER_KEY, |found| found.is_none())? {
-                return Ok(());
+            // A marker that a damaged block has taken counts as present.
+            match self.client.get_with(METADATA, MARKER_KEY, |found| found.is_some()) {
+                Ok(false) => return Ok(()),
+                Ok(true) | Err(Error::Corrupt { .. }) => {}
+                Err(error) => return Err(error),
             }
             field_expiry.has_marker.store(true, Ordering::Relaxed);
         }

@@ -39,13 +39,14 @@ pub async fn run<F: Future<Output = ()>>(
 ) -> Result<(), Error> {
     let options = ctx.write_options(Expiry::NEVER);
     databases(keyspace).try_for_each(|database| ctx.client().revoke_refills(Keyspace(database)))?;
-    match (Sweep { client: ctx.client(), databases: databases(keyspace), options, yield_now }).run().await {
+    let client = &ctx.client().failing_at_damaged_blocks();
+    match (Sweep { client, databases: databases(keyspace), options, yield_now }).run().await {
         // Only a range delete reaches the keys of a damaged block.
         Err(Error::Corrupt { .. }) => {
             let delete = move |tx: &mut Tx<'_>| {
                 databases(keyspace).try_for_each(|database| tx.delete_range(ScanRange::all(Keyspace(database))))
             };
-            ctx.client().run_over(Keys::All, Vec::new(), options, delete).await?;
+            client.run_over(Keys::All, Vec::new(), options, delete).await?;
         }
         swept => swept?,
     }
@@ -67,7 +68,7 @@ pub fn flush_op(keyspace: Option<Keyspace>) -> Operation {
         let mut keys = Vec::new();
         for keyspace in databases(keyspace).map(Keyspace) {
             tx.revoke_refills(keyspace);
-            let scanned = tx.scan_stored(ScanRange::all(keyspace), |key, _| {
+            let scanned = tx.scan_intact(ScanRange::all(keyspace), |key, _| {
                 keys.push((keyspace, key.to_vec()));
                 true
             });

@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use corering_cluster::groups::recovery::stored_replicas;
+use corering_cluster::join::LOST_IDENTITY;
 use corering_cluster::node_dir::NodeDir;
 use corering_engine::Error;
 use corering_engine::check::{self, CheckReport, OfflineStat};
+use corering_engine::layout::{MEMBER_FILE, NODE_FILE};
 use corering_engine::replication::stored_slots;
 use corering_engine::runtime::Host;
 use corering_exec::exit;
@@ -80,7 +82,12 @@ pub fn run_check(matches: &ArgMatches) -> Result<(), Failure> {
         bar.set_message(relative_path(&progress.path, &dir));
     });
     bar.finish_and_clear();
-    let report = result.map_err(with_locked_hint)?;
+    let mut report = result.map_err(with_locked_hint)?;
+    // The engine knows only the files of the replica.
+    let is_empty = |name: &str| !dir.join(name).metadata().is_ok_and(|file| file.len() > 0);
+    if !is_empty(MEMBER_FILE) && is_empty(NODE_FILE) {
+        report.damages.push(check::Damage { path: dir.join(NODE_FILE), offset: 0, what: LOST_IDENTITY.to_owned() });
+    }
     let printed = if matches.get_flag("json") {
         exit::print(format_args!("{}\n", check_json(&report)))
     } else {

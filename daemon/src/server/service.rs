@@ -58,16 +58,6 @@ pub fn close_after(engine: &Engine, failure: Failure) -> Failure {
     failure
 }
 
-/// The usual advice, to write or delete the lost keys, does not apply to the server's own records.
-fn explain_damage(mut error: Error) -> Error {
-    if let Error::Corrupt { what, .. } = &mut error {
-        *what = "a damaged block may have held function libraries, users or other records of the server; \
-                 restore a backup, run `corering salvage`, or set `skip-damaged-blocks` to go on without them"
-            .to_owned();
-    }
-    error
-}
-
 impl Service {
     /// Starts serving a standalone database on these sockets. Closes the engine on failure.
     pub fn start(program: &mut ProcessState, engine: &Engine, sockets: Sockets) -> Result<Service, Failure> {
@@ -99,10 +89,14 @@ impl Service {
 
     fn prepare(program: &mut ProcessState, shared: &Arc<Shared>) -> Result<(), Failure> {
         let (metrics, client) = (program.metrics()?, shared.engine.client());
-        flush::finish_interrupted(&client).map_err(explain_damage)?;
-        shared.cluster.iter().try_for_each(|cluster| cluster.catalog().load(&client)).map_err(explain_damage)?;
+        flush::finish_interrupted(&client).map_err(Error::of_lost_records)?;
+        shared
+            .cluster
+            .iter()
+            .try_for_each(|cluster| cluster.catalog().load(&client))
+            .map_err(Error::of_lost_records)?;
         if shared.cluster.as_ref().is_none_or(|cluster| cluster.catalog().version() == 0) {
-            functions::load_stored_libraries(&client, &shared.scripts.functions).map_err(explain_damage)?;
+            functions::load_stored_libraries(&client, &shared.scripts.functions).map_err(Error::of_lost_records)?;
         }
         *shared.latest.lock() = Arc::downgrade(shared);
         let lock_sessions = Arc::clone(&shared.lock_sessions);

@@ -223,6 +223,7 @@ const HOLD_LOCK: [&str; 2] = ["SESSION.OPEN TTL 3000000", "LOCK.ACQUIRE MARKED L
 #[test]
 fn a_server_that_has_lost_its_own_records_starts_only_if_told_to() {
     let library = "#!lua name=MARKED\nredis.register_function('f', function() return 7 end)";
+    let source = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let words = |lines: &[&'static str]| Vec::from_iter(lines.iter().map(|line| Vec::from_iter(line.split(' '))));
     for requests in [
         words(&HOLD_LOCK),
@@ -230,6 +231,7 @@ fn a_server_that_has_lost_its_own_records_starts_only_if_told_to() {
         words(&["MQ.SEND MARKED body"]),
         words(&["SAGA.START MARKED input STEP a"]),
         vec![vec!["FUNCTION", "LOAD", library]],
+        words(&["SET key MARKED", &*format!("REPLICAOF 127.0.0.1 {}", source.local_addr().unwrap().port()).leak()]),
     ] {
         let home = tempfile::tempdir().unwrap();
         let start = |flags: &[&str]| Server::start_logging(&home.path().join("data"), home.path(), flags);
@@ -305,6 +307,48 @@ fn a_replica_that_has_lost_a_lock_is_rebuilt_instead_of_leading() {
     transfer_leadership(&cluster, 1);
     let info = call(&cluster, &["LOCK.INFO", "MARKED"]);
     assert_eq!(info.as_array().unwrap()[2..4], [Value::Bulk(b"holder-count".to_vec()), Value::Integer(1)]);
+}
+
+#[test]
+fn a_leader_with_lost_keys_says_so_and_admits_nodes_once_they_are_deleted() {
+    let mut cluster = Cluster::unstarted(&["--compression", "none"]);
+    cluster.start(0, &[]);
+    Client::connect(cluster.port(0)).ok("SET key MARKED");
+    cluster.stop(0);
+    damage_marked_blocks(&cluster.dir(0));
+    cluster.start(0, &[]);
+    let invitation = cluster.invitation("start");
+    assert!(call(&cluster, &["GET", "key"]).is_error());
+    let status = |cluster: &Cluster| cluster.run(&["cluster"]).unwrap();
+    until("the status names the damage", || status(&cluster).contains("node 0 has a damaged table"));
+    let joined = std::thread::scope(|scope| {
+        let joiner = scope.spawn(|| cluster.launch(1, &["--join", &invitation]));
+        until("the joiner names the cause", || {
+            let log = std::fs::read_to_string(cluster.dir(1).with_extension("log")).unwrap_or_default();
+            log.contains("cannot send a snapshot: on node 0")
+        });
+        assert!(!call(&cluster, &["FLUSHALL"]).is_error() && !call(&cluster, &["BGREWRITEAOF"]).is_error());
+        joiner.join().unwrap()
+    });
+    cluster.nodes[1] = Some(joined.unwrap());
+    until("the warning ends", || !status(&cluster).contains("damaged"));
+}
+
+#[test]
+fn a_node_that_has_lost_its_identity_says_so() {
+    let mut cluster = Cluster::unstarted(&[]);
+    cluster.start(0, &[]);
+    cluster.invitation("start");
+    cluster.stop(0);
+    let (dir, cause) = (cluster.dir(0), "has lost its file `node` or `member`");
+    let identity = std::fs::read(dir.join("node")).unwrap();
+    std::fs::remove_file(dir.join("node")).unwrap();
+    let output = corering(&["check", dir.to_str().unwrap()]);
+    assert!(output.status.code() == Some(2) && String::from_utf8_lossy(&output.stdout).contains(cause), "{output:?}");
+    std::fs::write(dir.join("node"), identity).unwrap();
+    std::fs::write(dir.join("member"), "").unwrap();
+    let (status, log) = cluster.try_start(0, &[]).unwrap_err();
+    assert!(status.code() == Some(2) && log.contains(cause), "{status}: {log}");
 }
 
 #[test]

@@ -171,6 +171,16 @@ impl Error {
         Error::Corrupt { path: path.into(), offset, what: what.into() }
     }
 
+    /// Rewords the failed read of records that a start needs. The usual advice, to write or delete
+    /// the lost keys, does not apply to them.
+    #[doc(hidden)]
+    pub fn of_lost_records(self) -> Error {
+        let what = "a damaged block may have held locks, prepared transactions, queues, users, functions or other \
+                    records of the database; restore a backup, run `corering salvage`, or set `skip-damaged-blocks` \
+                    to go on without them";
+        if let Error::Corrupt { path, offset, .. } = self { Error::corrupt(path, offset, what) } else { self }
+    }
+
     /// Returns whether the call had no effect and may succeed if it is repeated later.
     pub fn is_retryable(&self) -> bool {
         match self {

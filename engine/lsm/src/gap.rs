@@ -317,8 +317,8 @@ impl Table {
         }
     }
 
-    /// What a check reports of a gap table.
-    pub(super) fn lost_keys_error(&self) -> Error {
+    /// The damage that a gap table stands for.
+    pub fn lost_keys_error(&self) -> Error {
         lost_keys_error(self.path(), self.meta().lower.prefix(), self.meta().upper.prefix())
     }
 

@@ -16,7 +16,7 @@ use corering_format::catalog::{
 use corering_format::damage::Damage;
 
 use super::cache_limits::store_limit;
-use super::{Client, Keys, ScanRange, WriteOptions};
+use super::{Client, Keys, ScanRange, WriteOptions, unless_lost};
 use crate::shard::Tx;
 
 /// The maximum length of a keyspace's name, in bytes.
@@ -49,15 +49,22 @@ fn put(tx: &mut Tx<'_>, key: &[u8], value: &[u8]) -> Result<()> {
     tx.put(CATALOG, key, value, Kind::BYTES, Expiry::NEVER)
 }
 
+/// Stands in for an allocation record that a damaged block has taken: any number may be in use.
+const LOST_ALLOCATION: Allocation = Allocation { last: Keyspace::FIRST_INTERNAL, lowest: Keyspace::FIRST_NAMED };
+
 /// Assigns a number to a name. `occupied` has the numbers in which keys are stored.
 fn create(tx: &mut Tx<'_>, name: &[u8], occupied: &BTreeSet<Keyspace>) -> Result<Keyspace> {
     let (first, end) = (Keyspace::FIRST_NAMED, Keyspace::FIRST_INTERNAL);
-    let stored = tx.get(CATALOG, ALLOCATION_KEY)?.map(|value| Allocation::decode(value.bytes).map_err(damaged));
-    let Allocation { last, lowest } = stored.transpose()?.unwrap_or(Allocation { last: end, lowest: end });
+    let Allocation { last, lowest } = match unless_lost(tx.get(CATALOG, ALLOCATION_KEY), tx.skips_damage())? {
+        Some(Some(stored)) => Allocation::decode(stored.bytes).map_err(damaged)?,
+        Some(None) => Allocation { last: end, lowest: end },
+        None => LOST_ALLOCATION,
+    };
     for number in (first.0..last.0).rev().chain((last.0..end.0).rev()).map(Keyspace) {
-        let is_free = match tx.get(CATALOG, &number_key(number))? {
-            Some(name) => name.bytes.is_empty(),
-            None => !occupied.contains(&number),
+        let is_free = match unless_lost(tx.get(CATALOG, &number_key(number)), tx.skips_damage())? {
+            Some(Some(name)) => name.bytes.is_empty(),
+            Some(None) => !occupied.contains(&number),
+            None => false,
         };
         if is_free && !Keyspace::OF_DAEMON.contains(&number) {
             put(tx, &name_key(name), &encode_number(number))?;
@@ -136,11 +143,15 @@ impl Client {
     /// Lists the named keyspaces, ordered by name.
     pub fn keyspaces(&self) -> Result<Vec<(Vec<u8>, Keyspace)>> {
         let view = self.view()?;
-        let Some(allocation) = self.get_at(&view, CATALOG, ALLOCATION_KEY)? else { return Ok(Vec::new()) };
-        let lowest = Allocation::decode(&allocation.bytes).map_err(damaged)?.lowest;
+        let get = |key: &[u8]| unless_lost(self.get_at(&view, CATALOG, key), self.skips_damage);
+        let Allocation { lowest, .. } = match get(ALLOCATION_KEY)? {
+            Some(Some(stored)) => Allocation::decode(&stored.bytes).map_err(damaged)?,
+            Some(None) => return Ok(Vec::new()),
+            None => LOST_ALLOCATION,
+        };
         let mut all = Vec::new();
         for number in (lowest.0..Keyspace::FIRST_INTERNAL.0).map(Keyspace) {
-            let name = self.get_at(&view, CATALOG, &number_key(number))?.map(|name| name.bytes);
+            let name = get(&number_key(number))?.flatten().map(|name| name.bytes);
             all.extend(name.filter(|name| !name.is_empty()).map(|name| (name, number)));
         }
         all.sort_unstable();

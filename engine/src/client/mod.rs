@@ -68,6 +68,7 @@ use crate::eviction::caches::Caches;
 use crate::root::Root;
 use crate::shard::ShardHandle;
 use crate::shard::dropped_keyspaces::DroppedKeyspaces;
+use crate::shard::follower::damage_in;
 use crate::shard::follower_view::ReaderRequests;
 use crate::shard::proposals::Proposer;
 use crate::watch::hub::WatchHub;
@@ -158,6 +159,14 @@ pub struct Local {
     pub shard: ShardId,
 }
 
+/// Turns a read that fails at a damaged block into `None`, if such blocks are skipped.
+fn unless_lost<T>(read: Result<T>, skips_damage: bool) -> Result<Option<T>> {
+    match read {
+        Err(Error::Corrupt { .. }) if skips_damage => Ok(None),
+        read => read.map(Some),
+    }
+}
+
 impl Client {
     pub(crate) fn new(shared: Arc<ClientShared>) -> Client {
         Client { skips_damage: shared.skips_damage, shared, writer_tag: 0, ignores_intents: false }
@@ -173,6 +182,23 @@ impl Client {
     /// Scans in atomic operations follow [`Options::skip_damaged_blocks`](crate::Options) alone.
     pub fn skipping_damaged_blocks(&self) -> Client {
         Client { skips_damage: true, ..self.clone() }
+    }
+
+    /// Returns a client whose scans and counts fail at a damaged block, whatever the options say.
+    pub fn failing_at_damaged_blocks(&self) -> Client {
+        Client { skips_damage: false, ..self.clone() }
+    }
+
+    /// Reads a record of the database itself. A lost one counts as absent if damaged blocks are skipped.
+    #[doc(hidden)]
+    pub fn get_record(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<crate::Value>> {
+        unless_lost(self.get(keyspace, key), self.skips_damage).map(Option::flatten)
+    }
+
+    /// The first damage that is known in the SSTables.
+    #[doc(hidden)]
+    pub fn table_damage(&self) -> Option<Error> {
+        self.shared.shards.iter().find_map(|shard| damage_in(&shard.with_core(|core| Arc::clone(core.tables()))))
     }
 
     /// Returns a client whose writes carry the tag `mark`, by which a [`crate::Follower`]

@@ -367,13 +367,11 @@ impl LeaderContext {
         }
     }
 
-    /// Reports to the monitor if a table was found damaged.
-    pub fn report_damage(&self) {
-        if let Some(monitor) = &self.monitor
-            && let Some(error) = self.entries.damage()
-        {
-            monitor.note_damage(&error);
-        }
+    /// Reports to the monitor if a table was found damaged, and returns whether one was.
+    pub fn report_damage(&self) -> bool {
+        let damage = self.entries.damage();
+        self.monitor.iter().zip(&damage).for_each(|(monitor, error)| monitor.note_damage(error));
+        damage.is_some()
     }
 
     /// Compacts the log entries that are in the tables of all shards.

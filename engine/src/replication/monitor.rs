@@ -221,6 +221,12 @@ impl HealthMonitor {
         }
     }
 
+    /// The keys of the damaged blocks were written or deleted again, and compacted.
+    pub(super) fn forget_damage(&self) {
+        self.own.lock().is_damaged = false;
+        tracing::info!("this replica no longer has a damaged table");
+    }
+
     pub(super) fn allow_rebuild(&self, replica: Option<ReplicaId>) {
         self.own.lock().rebuild = replica;
     }
@@ -251,7 +257,7 @@ impl HealthMonitor {
 
     /// The replicas whose last report showed damage, however old it is: they send none while they
     /// are rebuilt.
-    pub(super) fn damaged(&self, status: &RaftStatus) -> Vec<ReplicaId> {
+    pub fn damaged(&self, status: &RaftStatus) -> Vec<ReplicaId> {
         let own = self.is_damaged().then_some(status.id);
         let received = self.received.lock();
         received.values().filter(|(report, _)| report.is_damaged).map(|(report, _)| report.from).chain(own).collect()

@@ -60,6 +60,7 @@ impl Supervisor {
 
     /// Runs until this replica loses leadership.
     pub(super) async fn run(mut self) {
+        let mut was_damaged = false;
         for tick in 0u64.. {
             self.context.executor.sleep(self.monitor.until_tick()).await;
             let status = self.context.group.status();
@@ -70,7 +71,11 @@ impl Supervisor {
             self.free_own_disk(is_slow_tick);
             self.limit_writes(&status);
             if is_slow_tick {
-                self.context.report_damage();
+                let is_damaged = self.context.report_damage();
+                // Damage from before this term is only hidden, since the tables were reopened.
+                if std::mem::replace(&mut was_damaged, is_damaged) && !is_damaged {
+                    self.monitor.forget_damage();
+                }
             }
             self.repair(&status);
             self.recent = status.commit_index;

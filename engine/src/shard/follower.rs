@@ -38,7 +38,8 @@ const FLUSH_RETRY_NS: u64 = 1_000_000_000;
 /// The first table in which a damaged block was found.
 pub fn damage_in(tables: &TableSet) -> Option<Error> {
     let table = tables.tables().find(|table| table.damaged_blocks() > 0)?;
-    Some(Error::corrupt(table.path(), 0, "a block of this table cannot be read"))
+    let unreadable = || Error::corrupt(table.path(), 0, "a block of this table cannot be read");
+    Some(if table.is_gap() { table.lost_keys_error() } else { unreadable() })
 }
 
 /// Whether the error says that a table or a manifest is damaged or missing, which a snapshot from

@@ -169,11 +169,8 @@ impl OfflineShard {
         };
         let scan = MergedScan::single(&state, Range::all(keyspace, Direction::Forward), CommitTs::MAX)?;
         let mut scan = scan.skipping_gaps(self.skips_damage);
-        let what = "a damaged block may have held locks, prepared transactions, queues or other records of the database; \
-                    restore a backup, run `corering salvage`, or set `skip-damaged-blocks` to go on without them";
-        let explain = |error| match error {
-            Error::Corrupt { path, .. } if path.as_os_str().is_empty() => self.damaged_table(what),
-            Error::Corrupt { path, offset, .. } => Error::corrupt(path, offset, what),
+        let explain = |error: Error| match error.of_lost_records() {
+            Error::Corrupt { path, what, .. } if path.as_os_str().is_empty() => self.damaged_table(&what),
             error => error,
         };
         while let Some((key, value)) = scan.next().map_err(explain)? {

@@ -276,8 +276,25 @@ impl<'a> Tx<'a> {
     /// ordered ([`Client::in_order`](crate::Client::in_order)). The time is proportional to the
     /// number of keys, and blocks all these shards.
     /// Values are passed as they are stored: see [`Kind::PIECES`].
-    pub fn scan_stored(&self, range: impl Into<Range>, mut f: impl FnMut(&[u8], ValueRef<'_>) -> bool) -> Result<()> {
-        let range = range.into();
+    pub fn scan_stored(&self, range: impl Into<Range>, f: impl FnMut(&[u8], ValueRef<'_>) -> bool) -> Result<()> {
+        self.scan_past_damage(range.into(), self.skips_damage(), f)
+    }
+
+    /// Like [`Tx::scan_stored`], but fails at a damaged block whatever the options say.
+    pub fn scan_intact(&self, range: impl Into<Range>, f: impl FnMut(&[u8], ValueRef<'_>) -> bool) -> Result<()> {
+        self.scan_past_damage(range.into(), false, f)
+    }
+
+    pub(crate) fn skips_damage(&self) -> bool {
+        self.context.skips_damage
+    }
+
+    fn scan_past_damage(
+        &self,
+        range: Range,
+        skips_damage: bool,
+        mut f: impl FnMut(&[u8], ValueRef<'_>) -> bool,
+    ) -> Result<()> {
         self.check_scan_intents(&range)?;
         let ring = self.context.ring;
         let parts = self.shards.iter().map(|part| {
@@ -293,7 +310,7 @@ impl<'a> Tx<'a> {
             Direction::Forward => a <= b,
             Direction::Reverse => a >= b,
         };
-        let mut stored = MergedScan::new(parts.collect(), range, *self.now())?.skipping_gaps(self.context.skips_damage);
+        let mut stored = MergedScan::new(parts.collect(), range, *self.now())?.skipping_gaps(skips_damage);
         while let Some((key, value)) = stored.next()? {
             let mut replaced = false;
             while let Some((own_key, own_value)) = own.next_if(|(own_key, _)| comes_first(own_key, key)) {

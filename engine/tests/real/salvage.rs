@@ -235,6 +235,12 @@ fn every_keyspace_that_loses_its_name_is_reported() {
 
         let losses = salvage(&old, &new, &mut |_| {}).unwrap().losses;
         assert_eq!(losses.is_empty(), tables.is_empty(), "{losses:?}");
+        let skipping = Engine::open(&old, Options { skip_damaged_blocks: true, ..options() }).unwrap();
+        let listed = skipping.client().keyspaces().unwrap();
+        assert!(listed.iter().all(|entry| named.contains(entry)) && (listed.len() < 24) != tables.is_empty());
+        let created = skipping.client().keyspace("another").wait().unwrap();
+        assert!(named.iter().all(|(_, keyspace)| *keyspace != created));
+        skipping.close().unwrap();
         let engine = Engine::open(&new, options()).unwrap();
         let client = engine.client();
         for entry @ (name, keyspace) in &named {

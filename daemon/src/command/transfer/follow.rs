@@ -33,17 +33,20 @@ fn source_key(engine: &Engine) -> Vec<u8> {
 
 /// The host and port that this database follows.
 pub fn stored_source(engine: &Engine) -> Result<Option<(String, u16)>, Error> {
-    engine.client().get_with(METADATA, &source_key(engine), |found| {
-        let (host, port) = str::from_utf8(found?.bytes).ok()?.rsplit_once(' ')?;
+    Ok(engine.client().get_record(METADATA, &source_key(engine))?.and_then(|found| {
+        let (host, port) = str::from_utf8(&found.bytes).ok()?.rsplit_once(' ')?;
         Some((host.to_owned(), port.parse().ok()?))
-    })
+    }))
 }
 
 /// Continues what an earlier run has left. Called before any client is served.
 pub fn resume(shared: &Arc<Shared>) -> Result<(), Failure> {
     let client = shared.engine.client();
-    shared.replica.is_incomplete.store(loader::is_incomplete(&client)?, Ordering::Release);
-    match stored_source(&shared.engine)? {
+    shared
+        .replica
+        .is_incomplete
+        .store(loader::is_incomplete(&client).map_err(Error::of_lost_records)?, Ordering::Release);
+    match stored_source(&shared.engine).map_err(Error::of_lost_records)? {
         Some((host, port)) => spawn(shared, &mut shared.replica.thread.lock(), host, port),
         None if shared.replica.is_incomplete() => {
             Err(Failure::usage("an import into this directory was interrupted; run `corering import` again"))

@@ -54,7 +54,7 @@ impl From<Error> for LoadError {
 
 /// Whether the database holds the remains of an interrupted import or full synchronization.
 pub fn is_incomplete(client: &Client) -> Result<bool, Error> {
-    client.get_with(METADATA, INCOMPLETE_KEY, |found| found.is_some())
+    Ok(client.get_record(METADATA, INCOMPLETE_KEY)?.is_some())
 }
 
 /// The keys of a prepared transaction can be neither read nor replaced.

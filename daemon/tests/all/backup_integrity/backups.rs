@@ -92,10 +92,11 @@ fn whatever_reads_all_keys_fails_at_a_damaged_block_unless_told_to_skip_it() {
 
 #[test]
 fn a_flush_deletes_the_keys_of_a_damaged_block_too() {
-    for commands in [&["FLUSHALL"][..], &["MULTI", "FLUSHDB", "EXEC"]] {
+    let forms = [&["FLUSHALL"][..], &["MULTI", "FLUSHDB", "EXEC"]];
+    for (commands, skips) in forms.into_iter().flat_map(|commands| [(commands, "no"), (commands, "yes")]) {
         let home = TestDir::new();
         make_damaged_database(&home);
-        let server = home.serve("data", &[]);
+        let server = home.serve("data", &["--skip-damaged-blocks", skips]);
         let mut client = server.client();
         let lost = failing_keys(&mut client).pop_first().unwrap();
         commands.iter().for_each(|command| assert!(!client.cmd(command).is_error(), "{command}"));
@@ -104,6 +105,19 @@ fn a_flush_deletes_the_keys_of_a_damaged_block_too() {
         compact(&mut client);
         expect_success(&home.run("backup", &["data", "image"], &[]));
     }
+}
+
+#[test]
+fn a_start_completes_an_interrupted_flush_beside_a_damaged_block() {
+    let home = TestDir::new();
+    make_damaged_database(&home);
+    let engine = corering_engine::Engine::open(home.path("data"), Default::default()).unwrap();
+    // The intent record for database 0, up to any commit.
+    let intent = [&b"flush\0\0\0\x01"[..], &[0xff; 8]].concat();
+    engine.client().put(corering_exec::METADATA, &intent, b"", Default::default()).wait().unwrap();
+    engine.close().unwrap();
+    let server = home.serve("data", &["--skip-damaged-blocks", "no"]);
+    assert!(!server.client().text("INFO keyspace").contains("db0:"));
 }
 
 #[test]
