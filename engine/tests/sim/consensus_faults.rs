@@ -6,6 +6,7 @@ pub mod demotion;
 pub mod slow_disks;
 pub mod timeouts;
 mod upgrade;
+pub mod votes;
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -14,7 +15,7 @@ use std::time::Duration;
 
 use corering_engine::raft::format::peer::Frame;
 use corering_engine::raft::protocol::Message;
-use corering_engine::raft::{RaftNode, RaftOptions, Term};
+use corering_engine::raft::{Algorithm, RaftNode, RaftOptions, Term};
 use corering_engine::runtime::peers::{NodeId, ReceivedFrame};
 use corering_engine::runtime::{BlockingJob, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
 use corering_simulator::{Link, Rng};
@@ -116,7 +117,15 @@ fn with_group(
     seed: u64,
     scenario: impl FnOnce(&Rc<TestCluster>, &mut Rng) -> Result<(), String>,
 ) -> Result<(), String> {
-    let group = start_cluster(algorithm_of(seed), seed, Link::RELIABLE);
+    with_group_of(algorithm_of(seed), seed, scenario)
+}
+
+fn with_group_of(
+    algorithm: Algorithm,
+    seed: u64,
+    scenario: impl FnOnce(&Rc<TestCluster>, &mut Rng) -> Result<(), String>,
+) -> Result<(), String> {
+    let group = start_cluster(algorithm, seed, Link::RELIABLE);
     group.transfers_leadership.set(false);
     let ran = await_commit_after(&group, Term(0), 10_000 * MS)
         .and_then(|_| scenario(&group, &mut Rng::stream(seed, "faults")));

@@ -9,7 +9,7 @@ use corering_engine::canary::{Canary, plant};
 use corering_engine::raft::Algorithm;
 use corering_simulator::harness::{run_seeds, seeds_from_env};
 
-use crate::consensus_faults::{damage, demotion, slow_disks, timeouts};
+use crate::consensus_faults::{damage, demotion, slow_disks, timeouts, votes};
 use crate::{
     backup, collections, consensus, edits, faults, joining, lock_history, lost_segment, order, replication, wal, watch,
 };
@@ -171,7 +171,9 @@ fn a_replica_that_acknowledges_before_its_sync_is_detected() {
 
 #[test]
 fn a_vote_sent_before_it_is_durable_is_detected() {
-    assert_detected_with_both_algorithms(Canary::VoteBeforeDisk, &["were both elected"]);
+    let expected = ["were both elected"];
+    assert_detected(Canary::VoteBeforeDisk, votes::SEEDS, |seed| votes::run(Algorithm::Raft, seed), &expected);
+    assert_detected(Canary::VoteBeforeDisk, votes::SEEDS, |seed| votes::run(Algorithm::Paxos, seed), &expected);
 }
 
 #[test]
