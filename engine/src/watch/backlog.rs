@@ -59,7 +59,7 @@ async fn read_from_logs(
     client.sync().await?;
     if let Some(proposer) = client.proposer() {
         let is_open = raft_backlog::read_from_raft_log(&*proposer.group, executor, queue, from, upto).await?;
-        return Ok(is_open.then(|| queue.advance_catch_up(upto)).map(|()| upto));
+        return Ok(is_open.then(|| queue.advance(upto)).map(|()| upto));
     }
     for handle in client.shards() {
         let end = handle.with_core(|core| core.log().marks().appended());
@@ -88,10 +88,10 @@ async fn read_from_logs(
         if !queue.wait_for_capacity().await || !queue.push(WatchEvent { at, changes }) {
             return Ok(None);
         }
-        queue.advance_catch_up(at);
+        queue.advance(at);
         queue.signal();
     }
-    queue.advance_catch_up(upto);
+    queue.advance(upto);
     Ok(Some(upto))
 }
 

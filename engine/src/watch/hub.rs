@@ -289,11 +289,10 @@ impl WatchHub {
             state.deliver(WatchEvent { at, changes }, &previous, &mut to_signal);
         }
         state.deliver_loads(upto, &mut to_signal);
-        if upto > before {
-            self.frontier.store(upto.0, Ordering::Release);
-        }
-        if let Some(error) = failure {
-            state.end_all(&error, &mut to_signal);
+        match failure {
+            // `upto` may pass commits that the failed shard gave up, and that the next leader has.
+            Some(error) => state.end_all(&error, before, &mut to_signal),
+            None => self.frontier.store(upto.max(before).0, Ordering::Release),
         }
         to_signal.into_values().collect()
     }
@@ -315,7 +314,7 @@ impl WatchHub {
     /// Ends all watches permanently.
     pub fn end(&self, error: &Error) {
         let mut to_signal = BTreeMap::new();
-        self.state.lock().end_all(error, &mut to_signal);
+        self.state.lock().end_all(error, self.frontier(), &mut to_signal);
         to_signal.values().for_each(|queue| queue.signal());
     }
 }
@@ -420,7 +419,9 @@ impl HubState {
         }
     }
 
-    fn end_all(&mut self, error: &Error, to_signal: &mut BTreeMap<u64, Arc<WatchQueue>>) {
+    /// The live watches keep `frontier` as their progress.
+    fn end_all(&mut self, error: &Error, frontier: CommitTs, to_signal: &mut BTreeMap<u64, Arc<WatchQueue>>) {
+        self.live.values().for_each(|queue| queue.advance(frontier));
         self.ended.get_or_insert_with(|| error.clone());
         self.index = WatchIndex::default();
         self.new_backlogs.clear();

@@ -137,8 +137,8 @@ impl WatchQueue {
         !state.is_closed()
     }
 
-    /// Records that catch-up has queued everything up to `at`.
-    pub fn advance_catch_up(&self, at: CommitTs) {
+    /// Records that everything up to `at` was queued.
+    pub fn advance(&self, at: CommitTs) {
         let mut state = self.state.lock();
         state.reached = state.reached.max(at);
     }
@@ -312,6 +312,7 @@ impl Watch {
 
     /// Ends the watch. Waiters get [`Error::Closed`] after the queued events.
     pub fn stop(&self) {
+        self.queue.advance(self.progress());
         self.hub.unregister(self.id);
         self.queue.end(Error::Closed);
         self.queue.drained.set();
@@ -360,7 +361,7 @@ mod tests {
     fn progress_stays_before_the_events_that_catch_up_has_only_queued() {
         let queue = Arc::new(WatchQueue::new(Keyspace(0), WatchKeys::Prefix(Vec::new()).into(), 1000, CommitTs(3), 0));
         assert!(queue.push(event(5)) && queue.push(event(6)));
-        queue.advance_catch_up(CommitTs(6));
+        queue.advance(CommitTs(6));
         assert_eq!(Watch::new(queue, Arc::new(WatchHub::new(Arc::default(), 1)), 0, None).progress(), CommitTs(4));
     }
 

@@ -67,7 +67,7 @@ pub async fn read_from_raft_log(
                 if !queue.wait_for_capacity().await || !queue.push(WatchEvent { at, changes }) {
                     return Ok(false);
                 }
-                queue.advance_catch_up(at);
+                queue.advance(at);
                 queue.signal();
             }
             from = from.max(proposal.head.through.min(upto));

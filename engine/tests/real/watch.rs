@@ -304,6 +304,20 @@ fn progress_advances_without_changes_but_never_past_an_unread_one() {
     }
 }
 
+/// A node resumes its clients' watches at the next leader from there.
+#[test]
+fn an_idle_watch_keeps_its_progress_when_it_ends() {
+    let mut db = Db::new(shards(2));
+    let [stopped, closed] = [(); 2].map(|()| db.watch(WatchKeys::One(b"rare".to_vec()), None));
+    let last = db.put(b"other", b"");
+    while stopped.progress() < last {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    stopped.stop();
+    db.reopen(shards(2));
+    assert!(stopped.progress() >= last && closed.progress() >= last);
+}
+
 #[test]
 fn close_is_delivered_after_queued_events_and_wakes_waiters() {
     let mut db = Db::new(shards(2));
