@@ -282,6 +282,12 @@ impl Sim {
         state.disk_hangs_until = state.now + time.as_nanos() as u64;
     }
 
+    /// How long operations that [`Fault::Slow`] has struck go on. That may be many minutes.
+    pub fn stall_left(&self) -> std::time::Duration {
+        let state = self.shared().lock();
+        std::time::Duration::from_nanos(state.stalls_end.saturating_sub(state.now))
+    }
+
     /// Moves the wall clock forward or backward.
     pub fn jump_wall_ms(&self, by: i64) {
         self.shared().lock().wall_offset_ms += by;

@@ -72,6 +72,8 @@ pub(super) struct SimState {
     pub faults_on: bool,
     /// No disk operation that starts before this time ends before it.
     pub disk_hangs_until: u64,
+    /// When the last operation that [`Fault::Slow`] has struck ends.
+    pub stalls_end: u64,
     /// Files with a lost or misdirected write.
     pub silent_faults: Vec<(String, Fault)>,
     pub trace: Trace,
@@ -114,6 +116,7 @@ impl SimState {
             faults: Faults::default(),
             faults_on: true,
             disk_hangs_until: 0,
+            stalls_end: 0,
             silent_faults: Vec::new(),
             points: CrashPoints::default(),
             now: 0,
@@ -211,7 +214,9 @@ impl SimState {
         let ns = self.config.latency.draw(&mut self.rng_time, op, len);
         if self.faults_on && self.faults.slow(&mut self.rng_faults, op, path) {
             *self.trace.counters.faults.entry(Fault::Slow).or_default() += 1;
-            return ns * self.rng_time.between(10, 10_000);
+            let stall_ns = ns * self.rng_time.between(10, 10_000);
+            self.stalls_end = self.stalls_end.max(self.now + stall_ns);
+            return stall_ns;
         }
         ns + self.disk_hangs_until.saturating_sub(self.now)
     }

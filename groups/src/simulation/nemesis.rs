@@ -137,6 +137,11 @@ impl Nemesis {
             cluster.count("faults: disk errors", DISK_ERRORS.iter().map(|it| machine.counters().fault(*it)).sum());
             cluster.count("faults: disk stalls", machine.counters().fault(Fault::Slow));
         }
+        for node in cluster.node_ids() {
+            while !cluster.world.machine(node).stall_left().is_zero() {
+                cluster.run_for(100 * MS);
+            }
+        }
         cluster.count("frames lost", network.lost);
         cluster.count("frames duplicated", network.duplicated);
         cluster.count("frames reordered", network.overtaken);
