@@ -24,6 +24,22 @@ static void sleep_ms(long ms)
     (void)nanosleep(&time, NULL);
 }
 
+/* Freeing a transaction does not wait for the server, and another group may answer for the statistics first. */
+static void await_no_transaction(corering_db *db, corering_stats *stats)
+{
+    int tries;
+
+    for (tries = 0; tries < 3000; tries++) {
+        stats->struct_size = sizeof *stats;
+        CHECK_OK(corering_get_stats(db, CORERING_ALL_SHARDS, stats));
+        if (stats->tx_open == 0) {
+            break;
+        }
+        sleep_ms(10);
+    }
+    CHECK(stats->tx_open == 0);
+}
+
 static void test_versions(void)
 {
     CHECK(corering_abi_version() == CORERING_ABI_VERSION);
@@ -1485,9 +1501,7 @@ static void test_transact(const char *dir)
         CHECK((version > 0) == (ends[n].wanted == CORERING_OK));
         counted += ends[n].wanted == CORERING_OK;
         if (ends[n].behaviour != CLOSES) {
-            stats.struct_size = sizeof stats;
-            CHECK_OK(corering_get_stats(db, CORERING_ALL_SHARDS, &stats));
-            CHECK(stats.tx_open == 0);
+            await_no_transaction(db, &stats);
         }
     }
     /* The last callback closed the database, so it wrote nothing. */

@@ -281,7 +281,7 @@ def test_a_bank_among_threads(db: corering.Database, pessimistic: bool) -> None:
     for thread in threads:
         thread.join()
     assert total(db) == 100 * ACCOUNTS and not wrong
-    assert db.stats().tx_open == 0
+    until(lambda: db.stats().tx_open == 0)
 
 
 def test_a_bank_among_tasks(db: corering.Database) -> None:
@@ -313,7 +313,7 @@ def test_a_bank_among_tasks(db: corering.Database) -> None:
 
     asyncio.run(run())
     assert db[b"counted"] == b"yes"
-    assert db.stats().tx_open == 0
+    until(lambda: db.stats().tx_open == 0)
 
 
 @pytest.mark.parametrize("first, second", itertools.permutations([b"account0", b"account2"]))

@@ -347,7 +347,14 @@ fn each_element_is_delivered_once_and_in_order() {
             .collect();
         producers.into_iter().for_each(|producer| producer.join().unwrap());
         let mut client = server.client();
-        until("all was taken", || client.integer("EXISTS a b c") == 0);
+        let mut left = i64::MAX;
+        while left > 0 {
+            until("another element is taken", || {
+                let now = ["a", "b", "c"].into_iter().map(|key| client.integer(&format!("LLEN {key}"))).sum();
+                std::mem::replace(&mut left, now) > now
+            });
+            std::thread::sleep(Duration::from_millis(50));
+        }
         for worker in workers.iter().cycle().take_while(|_| workers.iter().any(|worker| !worker.is_finished())) {
             if !worker.is_finished() {
                 client.integer("RPUSH a end");

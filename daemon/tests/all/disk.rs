@@ -144,7 +144,8 @@ fn a_full_disk_refuses_puts_and_loses_nothing() {
     model.verify(&mut client, "started while full");
     disk.free_space();
     let started = Instant::now();
-    while model.write(&mut client, "afterwards".into(), Some(value(1))) != WriteOutcome::Acked {
+    // Each shard notices the space at its own next attempt.
+    while (0..16).any(|n| model.write(&mut client, format!("afterwards:{n}"), Some(value(n))) != WriteOutcome::Acked) {
         assert!(started.elapsed() < Duration::from_secs(20), "writes still fail although space was freed");
         std::thread::sleep(Duration::from_millis(50));
     }
