@@ -354,3 +354,28 @@ def test_a_lost_connection_does_not_replace_the_outcome_of_a_load(server: Server
             finally:
                 restart()
         assert load.progress.phase == "failed"
+
+
+@pytest.mark.parametrize("fault", [Server.kill, Server.freeze])
+def test_cancelled_waits_end_while_the_server_is_away(server: Server, fault: Callable[[Server], None]) -> None:
+    async def run() -> None:
+        async with corering.aio.connect(server.url, timeout=2) as db:
+            db.database.session(ttl=100).lock("held").acquire()
+
+            async def acquire() -> None:
+                async with db.lock("held"):
+                    raise AssertionError("the lock has another holder")
+
+            waits = [asyncio.ensure_future(wait) for wait in (db.queue("empty").receive(), acquire())]
+            while not db.database.stats().lock_waiters:
+                await asyncio.sleep(0.01)
+            fault(server)
+            for wait in waits:
+                wait.cancel()
+            await asyncio.wait(waits, timeout=30)
+            ended = [wait.cancelled() for wait in waits]
+            server.kill()
+            server.start()
+        assert ended == [True, True]
+
+    asyncio.run(run())

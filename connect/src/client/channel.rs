@@ -284,9 +284,14 @@ impl Channel {
         self.flush();
     }
 
-    /// Ends a call's wait as if it had timed out.
+    /// Ends a call's wait as if it had timed out. Like any call that does not wait, it then has the
+    /// connection's timeout.
     pub fn cancel(self: &Arc<Self>, id: u64) {
-        let is_open = lock(&self.state).calls.open.get_mut(&id).map(|entry| entry.wait_until = Some(entry.started));
+        let limit = Instant::now() + self.dialer.options.timeout;
+        let is_open = lock(&self.state).calls.open.get_mut(&id).map(|entry| {
+            entry.wait_until = Some(entry.started);
+            entry.deadline = Some(entry.deadline.map_or(limit, |deadline| deadline.min(limit)));
+        });
         match is_open {
             Some(()) => self.notify(&Request::Cancel { call: id }),
             None => self.children().iter().for_each(|child| child.cancel(id)),
