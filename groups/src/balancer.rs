@@ -82,6 +82,12 @@ impl Groups {
     pub fn layout(&self, view: &View) -> Layout {
         let policy = self.policy(view);
         let (members, now_ns) = (self.root.raft.status().members, self.now_ns());
+        // Their learners cannot vote again, so other nodes must replace them.
+        let mut full = self.full_nodes(view);
+        full.retain(|node| {
+            let mut members = view.groups.values().map(|group| &group.members);
+            members.any(|it| it.voters.len() < policy.replicas && it.learners.contains(node))
+        });
         let first_seen_ns = &mut self.balancer.lock().first_seen_ns;
         let nodes = members.iter().map(|member| {
             let (seen_ns, report) = (*first_seen_ns.entry(member.node).or_insert(now_ns), view.nodes.get(&member.node));
@@ -96,12 +102,13 @@ impl Groups {
             // Each half of a split has yet to write its own tables.
             let halves = report.iter().flat_map(|(it, _)| &it.replicas).filter(|replica| !replica.is_pure);
             let spare_bytes = spare_bytes.saturating_sub(halves.map(|replica| replica.table_bytes / 2).sum());
-            (member.node, Node { zone, state, spare_bytes })
+            (member.node, Node { zone, state, spare_bytes: if full.contains(&member.node) { 0 } else { spare_bytes } })
         });
         let cluster_bytes = view.groups.values().map(|group| group.table_bytes).sum();
         let groups = view.groups.iter().filter_map(|(id, group)| {
             let mut replicas = group.members.voters.clone();
-            let learners = group.members.learners.iter().filter(|node| !group.members.voters.contains(node));
+            let may_vote = |node: &&NodeId| !group.members.voters.contains(node) && !full.contains(node);
+            let learners = group.members.learners.iter().filter(may_vote);
             replicas.extend(learners.take(policy.replicas.saturating_sub(replicas.len())));
             // Its log, and the reserve for that.
             let bytes = group.table_bytes + 8 * self.config.raft.segment_bytes;

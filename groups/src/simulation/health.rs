@@ -40,6 +40,24 @@ fn the_full_disk_of_a_learner_does_not_stop_the_root_group() {
     });
 }
 
+#[test]
+fn a_new_node_replaces_every_replica_that_a_full_disk_has_cost_its_vote() {
+    for_each_seed(0..2, |seed| {
+        let scenario = |cluster: &Rc<Cluster>| {
+            cluster.split_into(4);
+            cluster.settle();
+            let voters = || Vec::from_iter(cluster.view().groups.into_values().map(|group| group.members.voters));
+            let (full, new) = (NodeId(1), NodeId(3));
+            let machine = cluster.world.machine(full);
+            machine.set_capacity(Some(machine.disk(|disk| disk.bytes_used()) + (512 << 10)));
+            cluster.wait_until("the demotions", || voters().iter().all(|voters| voters.len() == 2));
+            cluster.holders.lock().insert(new.0);
+            cluster.wait_until("the repairs", || voters().iter().all(|it| *it == [NodeId(0), NodeId(2), new]));
+        };
+        with_cluster(seed, 4, Link::RELIABLE, |_| (), scenario);
+    });
+}
+
 fn spare_voters(cluster: &Cluster) -> usize {
     cluster.root_leader().unwrap().health(&cluster.view(), &[])[0].spare_voters
 }
