@@ -310,6 +310,7 @@ impl BatchTicket {
     }
 
     /// The operation's response, if it has finished without an error.
+    #[inline(always)]
     pub fn try_take_response(&self) -> Option<Response> {
         let mut result = self.outcome.result.borrow_mut();
         let response = result.as_mut()?.as_mut().ok()?.get_mut(self.op_index?)?;

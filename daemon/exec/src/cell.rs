@@ -212,7 +212,7 @@ impl<'t, 'a> KeyCell<'t, 'a> {
         Ok(result)
     }
 
-    #[inline]
+    #[inline(always)]
     fn notify_edit(&mut self, value_type: CollectionType, event: &'static str, after: After) {
         if after == After::Changed {
             self.notify_collection(value_type, event);

@@ -343,7 +343,7 @@ impl CommandExecutor {
     }
 
     /// Whether a read needs no lock guards and no ordering behind this client's writes.
-    #[inline]
+    #[inline(always)]
     fn can_read_in_place(&self, guards: &[Guard], key: &[u8]) -> bool {
         guards.is_empty() && !self.output.waits_on(|| self.ctx.client.shard_of(key))
     }

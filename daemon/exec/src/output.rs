@@ -263,6 +263,7 @@ impl OutputQueue {
         response.write(&mut Reply::new(if muted { &mut discarded } else { &mut self.ready }, form))
     }
 
+    #[inline(always)]
     fn move_staged(&mut self, until: usize) {
         let part = self.staged.get(self.moved..until).unwrap_or_default();
         self.ready.extend_from_slice(part);

@@ -234,7 +234,7 @@ impl<'a> Reply<'a> {
         self.terminate();
     }
 
-    #[inline]
+    #[inline(always)]
     fn header(&mut self, type_byte: u8, n: i64) {
         let digit = |n: i64| b'0' + (n % 10) as u8;
         match n {

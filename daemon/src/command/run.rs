@@ -120,10 +120,12 @@ async fn run_rest(
     outcome
 }
 
+#[inline(always)]
 fn start_timer(session: &Session) -> u64 {
     session.shard_stats().map_or(0, |stats| stats.commands_by_name.begin())
 }
 
+#[inline(always)]
 fn stop_timer(session: &Session, started_ns: u64) -> BusyTime {
     session.shard_stats().map_or(BusyTime::default(), |stats| stats.commands_by_name.end(started_ns))
 }

@@ -112,11 +112,11 @@ impl LastCommand {
     /// Like [`find`], but checks the cached command first.
     #[inline(always)]
     pub fn find(&self, name: &[u8]) -> Option<&'static CommandEntry> {
-        let same = self.0.get().filter(|last| last.has_name(name));
-        same.or_else(|| {
-            self.0.set(find(name));
-            self.0.get()
-        })
+        match self.0.get() {
+            Some(last) if last.has_name(name) => {}
+            _ => self.0.set(find(name)),
+        }
+        self.0.get()
     }
 }
 

@@ -110,6 +110,7 @@ impl Session {
     }
 
     /// The non-waiting part of [`Session::order_after_batches`]. Returns false if a wait is needed.
+    #[inline(always)]
     pub fn try_order_after_batches(&mut self, batch_bytes: Option<usize>) -> bool {
         if self.executor.must_settle_unbatched(batch_bytes) {
             return false;

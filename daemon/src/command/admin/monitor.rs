@@ -55,6 +55,7 @@ pub fn before_command(session: &Session, entry: &CommandEntry, request: Request<
 }
 
 /// Called after a top-level command has run.
+#[inline(always)]
 pub fn after_command(session: &Session, entry: &CommandEntry, request: Request<'_>) {
     if session.shared().monitors.has_any() && is_shown_after_running(entry) {
         send_to_monitors(session, entry, request, Origin::Request);
