@@ -52,6 +52,12 @@ impl Groups {
         }
     }
 
+    /// The data groups whose replica on this node has a damaged table.
+    pub fn damaged_groups(&self) -> Vec<GroupId> {
+        let damaged = self.replicas().into_iter().filter(|it| !it.group.is_root() && it.monitor.is_damaged());
+        damaged.map(|replica| replica.group).collect()
+    }
+
     /// Covers all slots, in order. The `unreachable` nodes count as silent at once.
     pub fn health(&self, view: &View, unreachable: &[NodeId]) -> Vec<GroupHealth> {
         let is_up = |node| self.is_reporting(view, node) && !unreachable.contains(&node);

@@ -60,6 +60,9 @@ fn plan_drain(members: &Members, caught_up: &[ReplicaId], target: &Member) -> Re
 pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let (status, mut caught_up) = members::await_caught_up(node)?;
     let target = members::find(&status, name).map_err(Refusal::Refused)?;
+    // A full disk keeps a learner behind for good, and draining moves its replicas away.
+    let is_behind = !target.is_voter && !caught_up.contains(&target.id) && !members::is_unresponsive(&status, target);
+    caught_up.extend(is_behind.then_some(target.id));
     if node.root_group.feature_level() < FeatureLevel::RAFT_RS {
         // No vote can move to a spare during the upgrade.
         caught_up
@@ -89,7 +92,7 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     // The node must have the flag to clear it at its next start, and the membership change must be
     // complete.
     members::await_committed(&node.root_group).map_err(Refusal::Wait)?;
-    if !members::await_caught_up(node)?.1.contains(&target.id) {
+    if !is_behind && !members::await_caught_up(node)?.1.contains(&target.id) {
         return Err(Refusal::Wait(format!("node {number} has not acknowledged that it is drained")));
     }
     let promoted = next.iter().zip(&status.members).find(|(after, before)| after.is_voter && !before.is_voter);
@@ -98,6 +101,7 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
         None if target.is_voter => {
             " No node can replace it as a voter: do not stop another node until it is back.".to_owned()
         }
+        None if is_behind => format!(" It is behind, so a restart may not end the drain; `resume {number}` does."),
         None => String::new(),
     };
     tracing::info!("node {number} is drained");

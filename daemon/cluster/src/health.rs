@@ -1,14 +1,15 @@
 //! Health checks between all pairs of nodes. They need no leader.
 //!
-//! A check exchanges greetings (`peers.rs`), the list of removals and the addresses of the other
-//! nodes. It notifies a node of its removal, and it finds out why a node is unreachable.
+//! A check exchanges greetings (`peers.rs`), the list of removals, the addresses of the other nodes
+//! and a leader's members. It notifies a node of its removal, and it finds out why a node is unreachable.
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::time::Instant;
 
-use corering_engine::raft::{FeatureLevel, RaftGroup as _};
+use corering_engine::raft::{FeatureLevel, LogIndex, Member, RaftGroup as _, ReplicaId};
 use corering_engine::runtime::net::connect;
 use corering_engine::runtime::peers::NodeId;
+use corering_groups::GroupId;
 use serde_json::{Value, json};
 
 use super::access::Protection;
@@ -30,7 +31,26 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["run"] = node.run.into();
     message["makes_backups"] = node.makes_backups().into();
     message["unreachable"] = unreachable_nodes(node).iter().map(|number| number.0).collect();
+    message["damaged_groups"] = node.groups.damaged_groups().iter().map(|group| group.0).collect();
+    let status = node.root_group.status();
+    if status.leader == Some(status.id) {
+        let describe = |it: &Member| json!([it.id.0, it.node.0, it.is_voter, String::from_utf8_lossy(&it.metadata)]);
+        message["members"] = json!([status.commit_index.0, Vec::from_iter(status.members.iter().map(describe))]);
+    }
     message
+}
+
+/// A node that stores no entries must still find the leaders that have joined meanwhile.
+fn record_members(node: &Node, message: &Value) {
+    type Listed = (u64, Vec<(u64, u16, bool, String)>);
+    let Ok((commit_index, members)) = serde_json::from_value::<Listed>(message["members"].clone()) else { return };
+    let members = members.into_iter().map(|(id, node, is_voter, metadata)| Member {
+        id: ReplicaId(id),
+        node: NodeId(node),
+        is_voter,
+        metadata: metadata.into_bytes().into(),
+    });
+    node.root_group.note_members(LogIndex(commit_index), members.collect());
 }
 
 fn unreachable_nodes(node: &Node) -> Vec<NodeId> {
@@ -50,7 +70,10 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
         node.groups.note_restart(number);
     }
     peers.update_peer(from, |peer| peer.run = run);
+    record_members(node, message);
     peers.record_greeting(from, message);
+    let damaged = serde_json::from_value::<Vec<u16>>(message["damaged_groups"].clone()).unwrap_or_default();
+    peers.update_peer(from, |peer| peer.damaged_groups = damaged.into_iter().map(GroupId).collect());
     peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
     peers.update_peer(from, |peer| peer.makes_backups = message["makes_backups"] == true);
     let (missed, missed_here) = (message["unreachable"].as_array().into_iter().flatten(), unreachable_nodes(node));

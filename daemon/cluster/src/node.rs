@@ -437,6 +437,12 @@ impl Cluster for Node {
             ));
             behind.extend(Some(node.0).filter(|node| *is_voter && !behind.contains(node)));
         }
+        let of_peer = |(number, info): (_, NodeInfo)| (number, self.peers.peer(&info.key).damaged_groups);
+        let own = (self.groups.own_node(), self.groups.damaged_groups());
+        for (node, groups) in self.peers.others().into_iter().map(of_peer).chain([own]) {
+            let named = |group| Some(format!("node {} has a damaged table in group {group}; see its log", node?));
+            weak.extend(groups.into_iter().filter_map(named));
+        }
         let links = if self.groups.is_grown() { Vec::new() } else { self.broken_links(&status) };
         for (one, other) in &links {
             weak.push(format!("the link of nodes {one} and {other} is broken, although both are running"));

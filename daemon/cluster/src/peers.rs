@@ -18,6 +18,7 @@ use corering_engine::runtime::links::{Dial, OutboundStream};
 use corering_engine::runtime::net::connect;
 use corering_engine::runtime::peers::NodeId;
 use corering_exec::exit::Failure;
+use corering_groups::GroupId;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -56,6 +57,7 @@ pub struct PeerState {
     pub has_other_users: bool,
     pub refuses_writes: bool,
     pub makes_backups: bool,
+    pub damaged_groups: Vec<GroupId>,
     /// Identifies the peer's process. Older releases report none.
     pub run: Option<u64>,
     /// Why the last health check failed.

@@ -138,6 +138,18 @@ fn writes_go_on_beside_the_full_disk_of_the_leader() {
     assert!(status.contains("two voters") && status.contains("the disk of node 0 is full"), "{status}");
     assert!(cluster.nodes.iter_mut().flatten().all(Server::is_running), "{}", cluster.logs());
 
+    // Node 0 cannot store the entry that adds the new node.
+    cluster.add_spare();
+    transfer_leadership(&cluster, NODES);
+    until("the full node finds the leader", || !Client::connect(cluster.port(0)).cmd("GET key:0").is_error());
+    until("its disk is named", || cluster.run(&["cluster"]).unwrap().contains("the disk of node 0 is full"));
+    for order in ["drain", "resume"] {
+        cluster.run(&["cluster", order, "0"]).unwrap();
+    }
+    transfer_leadership(&cluster, 1);
+    cluster.run(&["cluster", "remove", &NODES.to_string()]).unwrap();
+    cluster.nodes[NODES] = None;
+
     std::fs::remove_file(other_program).unwrap();
     cluster.await_voters(NODES);
     transfer_leadership(&cluster, 0);
@@ -332,6 +344,24 @@ fn a_leader_with_lost_keys_says_so_and_admits_nodes_once_they_are_deleted() {
     });
     cluster.nodes[1] = Some(joined.unwrap());
     until("the warning ends", || !status(&cluster).contains("damaged"));
+}
+
+#[test]
+fn the_status_names_a_damaged_replica_of_a_data_group() {
+    let mut cluster = Cluster::unstarted(&["--compression", "none", "--groups-per-node", "0"]);
+    cluster.start(0, &[]);
+    Client::connect(cluster.port(0)).ok("SET key MARKED");
+    cluster.invitation("start");
+    for order in ["grow", "balance"] {
+        cluster.run(&["cluster", order]).unwrap();
+    }
+    cluster.stop(0);
+    damage_marked_blocks(&cluster.dir(0).join("groups"));
+    cluster.start(0, &[]);
+    until("the status names the damage", || {
+        Client::connect(cluster.port(0)).cmd("GET key");
+        cluster.run(&["cluster"]).is_ok_and(|status| status.contains("node 0 has a damaged table in group 0"))
+    });
 }
 
 #[test]

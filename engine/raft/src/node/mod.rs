@@ -35,8 +35,8 @@ use super::group_time::{ClockAgreement, ClockSamples, GroupTime, SAMPLE_WAIT_NS}
 use super::lease::Lease;
 use super::store::{RaftStore, RecoveredStore};
 use super::{
-    Algorithm, CommittedEntries, ENTRY_LEN_MAX, FeatureLevel, LogId, LogIndex, LogPin, Members, RaftError, RaftEvent,
-    RaftGroup, RaftStatus, ReplicaId, Term,
+    Algorithm, CommittedEntries, ENTRY_LEN_MAX, FeatureLevel, LogId, LogIndex, LogPin, Member, Members, RaftError,
+    RaftEvent, RaftGroup, RaftStatus, ReplicaId, Term,
 };
 use crate::format::member::MemberRecord;
 use crate::format::peer::{ClockReadings, Frame};
@@ -111,6 +111,8 @@ struct NodeState {
     events: EventCursor,
     /// May include members that are not in this log's membership yet.
     peers: BTreeMap<ReplicaId, Peer>,
+    /// See [`RaftNode::note_members`].
+    announced: (LogIndex, Members),
     /// Replicas of another algorithm or release, whose rejection was logged.
     rejected: BTreeSet<ReplicaId>,
     outbox: Vec<(NodeId, Frame)>,
@@ -139,6 +141,13 @@ struct NodeState {
 impl NodeState {
     fn is_stopped(&self) -> bool {
         self.failed.is_some() || self.is_closed
+    }
+
+    /// The announced members of other nodes that the log lacks. A leader's log lacks none.
+    fn missed_members(&self) -> impl Iterator<Item = &Member> {
+        let ((commit_index, announced), raft) = (&self.announced, &self.raft);
+        let is_behind = raft.log().last_index() < *commit_index;
+        announced.iter().filter(move |member| is_behind && member.id != raft.id() && raft.member(member.id).is_none())
     }
 
     /// Entries after this index are pinned.
@@ -228,6 +237,7 @@ impl RaftNode {
             raft,
             events: EventCursor::default(),
             peers: BTreeMap::new(),
+            announced: Default::default(),
             rejected: BTreeSet::new(),
             outbox: Vec::new(),
             is_sending: false,
@@ -303,9 +313,19 @@ impl RaftNode {
     /// The members, followed by those whose removal has not taken effect yet. Frames must reach all
     /// of them.
     pub fn connected_members(&self) -> Members {
-        let raft = &self.shared.state.lock().raft;
+        let state = self.shared.state.lock();
+        let raft = &state.raft;
         let leaving = raft.quorum_config().all_members().filter(|member| raft.config().member(member.id).is_none());
-        raft.config().all_members().chain(leaving).cloned().collect()
+        raft.config().all_members().chain(leaving).chain(state.missed_members()).cloned().collect()
+    }
+
+    /// Notes the members of a leader that has committed `commit_index`. Until this log gets there,
+    /// which a full disk prevents, the status lists them too. They count in no quorum.
+    pub fn note_members(&self, commit_index: LogIndex, members: Members) {
+        let announced = &mut self.shared.state.lock().announced;
+        if commit_index >= announced.0 {
+            *announced = (commit_index, members);
+        }
     }
 
     /// Leader only: the new voters of a change that is not complete. The group
@@ -663,7 +683,7 @@ impl RaftGroup for RaftNode {
             id: raft.id(),
             term: raft.term(),
             leader: raft.leader(),
-            members: raft.config().members.clone(),
+            members: raft.config().members.iter().chain(state.missed_members()).cloned().collect(),
             log_range: (raft.log().compacted().index.next(), raft.log().last_index()),
             durable_index: raft.durable_index(),
             commit_index: raft.commit_index(),
