@@ -22,11 +22,15 @@ use super::protocol::{self, Refusal, is_unknown_request};
 use super::removals::{Removals, has_valid_proof};
 use super::tls::Fingerprint;
 
+/// The leader's commit index, and each member's replica id, node, vote and place among the other nodes.
+type ListedMembers = (u64, Vec<(u64, u16, bool, Option<usize>)>);
+
 fn health_message(node: &Node, to: &Fingerprint) -> Value {
     let mut message = node.peers.greeting(to);
     message["want"] = "health".into();
     message["removals"] = node.peers.removals().to_json();
-    message["others"] = node.peers.others().iter().map(|(_, info)| info.to_json()).collect();
+    let others = node.peers.others();
+    message["others"] = others.iter().map(|(_, info)| info.to_json()).collect();
     message["refuses_writes"] = node.peers.access.service().is_some_and(|service| service.refuses_writes()).into();
     message["run"] = node.run.into();
     message["makes_backups"] = node.makes_backups().into();
@@ -34,21 +38,25 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["damaged_groups"] = node.groups.damaged_groups().iter().map(|group| group.0).collect();
     let status = node.root_group.status();
     if status.leader == Some(status.id) {
-        let describe = |it: &Member| json!([it.id.0, it.node.0, it.is_voter, String::from_utf8_lossy(&it.metadata)]);
-        message["members"] = json!([status.commit_index.0, Vec::from_iter(status.members.iter().map(describe))]);
+        // A message has no room to describe each node twice, so a member names its place in `others`.
+        let describe = |member: &Member| {
+            let place = others.iter().position(|(number, _)| *number == Some(member.node));
+            (place.is_some() || member.id == status.id).then_some((member.id.0, member.node.0, member.is_voter, place))
+        };
+        let listed: ListedMembers = (status.commit_index.0, status.members.iter().filter_map(describe).collect());
+        message["members"] = json!(listed);
     }
     message
 }
 
 /// A node that stores no entries must still find the leaders that have joined meanwhile.
 fn record_members(node: &Node, message: &Value) {
-    type Listed = (u64, Vec<(u64, u16, bool, String)>);
-    let Ok((commit_index, members)) = serde_json::from_value::<Listed>(message["members"].clone()) else { return };
-    let members = members.into_iter().map(|(id, node, is_voter, metadata)| Member {
-        id: ReplicaId(id),
-        node: NodeId(node),
-        is_voter,
-        metadata: metadata.into_bytes().into(),
+    let Ok((commit_index, members)) = serde_json::from_value::<ListedMembers>(message["members"].clone()) else {
+        return;
+    };
+    let members = members.into_iter().filter_map(|(id, node, is_voter, place)| {
+        let info = NodeInfo::from_json(place.map_or(&message["about"], |place| &message["others"][place]))?;
+        Some(Member { id: ReplicaId(id), node: NodeId(node), is_voter, metadata: info.to_bytes().into() })
     });
     node.root_group.note_members(LogIndex(commit_index), members.collect());
 }
