@@ -301,7 +301,8 @@ class AsyncLock:
             await self._db._acquire(lock)
         except BaseException:
             if self._session is None:
-                await self._db._clean_up(session.close)
+                # Its error must not replace a cancellation.
+                await self._db._clean_up(session.end_quietly)
             raise
         self._holds.append((asyncio.current_task(), lock))
         return lock
