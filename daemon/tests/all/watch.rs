@@ -38,6 +38,8 @@ fn changes_are_pushed_in_order_in_resp2_and_resp3() {
         writer.ok(&format!("SET {k}1 a"));
         writer.ok(&format!("SET {other} x"));
         writer.cmd(&format!("MSET {{t}}k: 1 {k}2 b"));
+        // A commit across groups is acknowledged before its parts are applied. A read waits for that.
+        assert_eq!(writer.text(&format!("GET {k}2")), "b");
         writer.cmd(&format!("DEL {k}1"));
         let put = next(&mut watcher);
         assert!(put.starts_with(&format!("{sign}4 $10 key-change :1 :")), "{put}");
