@@ -59,6 +59,8 @@ fn wait_and_since_go_by_the_groups_of_the_keys() {
     let version = client.integer("READ.VERSION");
     cluster.nodes[2].take().unwrap().kill();
     until("the others have the write", || text(&client.cmd("WAIT 2 200")) == "1");
+    // WAIT counts logs. A follower shows the write only once a leader has told it of the commit.
+    until("the replica shows it", || text(&client.cmd("READ ANY GET a")) == "2");
 
     // A node without a leader cannot know whether it has a version.
     cluster.nodes[1].take().unwrap().kill();
