@@ -2,11 +2,12 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use crate::cluster_groups::{admin, expect, text};
 use crate::cluster_membership::{copy_of, restore_from};
 use crate::common::cluster::Cluster;
-use crate::common::{Client, Server, until};
+use crate::common::{Client, Server, corering, until};
 use crate::group_operations::{await_status, damage_largest_table, first_node, join, metric, set_random, tool};
 
 /// Three nodes with the groups 0 and 8192, which have the keys `b` and `a`.
@@ -33,6 +34,17 @@ fn an_outdated_node_cannot_make_itself_the_only_voter_beside_newer_replicas() {
     }
     cluster.stop(1);
     until("no leader is left", || alone("8192").contains("node 0 has newer entries"));
+    // A broken connection does not show that a node is stopped.
+    let drops = std::net::TcpListener::bind(("127.0.0.1", cluster.ports[1].1)).unwrap();
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| drops.incoming().any(|_| is_done.load(Relaxed)));
+        let refusal = corering(&["cluster", "alone", "--group", "root", dir.to_str().unwrap()]);
+        is_done.store(true, Relaxed);
+        std::net::TcpStream::connect(drops.local_addr().unwrap()).ok();
+        assert_eq!(refusal.status.code(), Some(5), "{refusal:?}");
+    });
+    drop(drops);
     cluster.start(2, &[]);
     until("the write is there", || !Client::connect(cluster.port(2)).cmd("MGET a b").is_error());
     expect(&mut Client::connect(cluster.port(2)), "MGET a b => new new");

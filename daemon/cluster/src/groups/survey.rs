@@ -1,7 +1,8 @@
 //! Asks the running nodes about their replicas, before a stopped node becomes a group's only voter.
 //!
 //! Guards: that step overwrites the group's other replicas. It is refused if a node that answers knows
-//! a leader or has a newer log, or if those that answer are a quorum.
+//! a leader or has a newer log, if those that answer are a quorum, or if a node accepts connections but
+//! does not answer.
 //! Does not: protect the replicas of nodes that are stopped or unreachable.
 
 use std::io::{self, ErrorKind};
@@ -57,22 +58,28 @@ impl Survey {
     pub fn take(dir: &NodeDir) -> Result<Survey, Failure> {
         let identity = NodeIdentity::load_or_create(dir)?;
         let (tls, members) = (identity.tls()?, stored_members(&*dir.host()?)?);
-        let ask = |info: NodeInfo| {
+        let ask_once = |info: &NodeInfo| {
             let stream = connect(&info.cluster_address, CONNECT_TIMEOUT).ok()?;
             let proofs = identity.removals.proofs(&identity.secret, [&tls.fingerprint, &info.key]);
             let call = || -> io::Result<Value> {
                 set_timeouts(&stream, Some(REPLY_TIMEOUT))?;
                 protocol::call(&mut tls.connect(stream, &info.key)?, &json!({ "want": "replicas", "proofs": proofs }))
             };
-            match call() {
-                Ok(reply) => Some(Ok(reply)),
-                Err(error) if protocol::is_unknown_request(&error) => Some(Err("it runs an older release".to_owned())),
-                Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::WouldBlock) => {
-                    Some(Err(error.to_string()))
+            // Something else is at its address, with another key or protocol.
+            Some(call()).filter(|reply| !reply.as_ref().is_err_and(|error| error.kind() == ErrorKind::InvalidData))
+        };
+        let ask = |info: NodeInfo| {
+            // A node drops a connection whose handshake is slow, as on a busy machine.
+            let reply = match ask_once(&info)? {
+                Err(error) if !matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::WouldBlock) => {
+                    ask_once(&info)?
                 }
-                // Something else is at its address.
-                Err(_) => None,
-            }
+                reply => reply,
+            };
+            Some(reply.map_err(|error| match protocol::is_unknown_request(&error) {
+                true => "it runs an older release".to_owned(),
+                false => error.to_string(),
+            }))
         };
         let others = members.iter().filter_map(|member| Some((member.node, NodeInfo::from_member(member)?)));
         let others = others.filter(|(_, info)| info.key != tls.fingerprint);
