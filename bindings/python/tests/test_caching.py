@@ -11,16 +11,13 @@ import inspect
 import itertools
 import json
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Callable
 
 import corering
 import pytest
-from corering import aio, cache_types
+from corering import aio
 from django.utils.datastructures import MultiValueDict
-
-from .backends import until
 
 
 def test_a_limit_evicts_or_refuses(db: corering.Database) -> None:
@@ -219,34 +216,28 @@ def test_memoize_sees_what_a_subclass_hides(db: corering.Database) -> None:
         key(with_unit(Slotted, unit=object()))
 
 
-@pytest.mark.parametrize("in_asyncio", [False, True])
-def test_waiters_load_together_after_two_failed_loads(db: corering.Database, in_asyncio: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    count, loads = 8, itertools.count()
-    together, decode = threading.Barrier(count - 1, timeout=30), cache_types.lookup
-    lookups: list[corering.Lookup] = []
+def test_waiters_load_together_after_two_loads_have_failed(db: corering.Database) -> None:
+    count, loads = 8, itertools.count(1)
 
-    def recording(reply: Any) -> corering.Lookup:
-        lookups.append(found := decode(reply))
-        return found
-
-    def load() -> bytes:
-        if next(loads) == 0:
-            raise OSError
-        together.wait()
-        return b"v"
-
-    async def in_loop() -> bytes:
+    async def main() -> list[object]:
         async with aio.AsyncDatabase(db) as adb:
-            return await adb.cache(1).get_or_load(b"k", load)
+            cache, together = adb.cache(1), asyncio.Event()
 
-    def call() -> bytes:
-        return asyncio.run(in_loop()) if in_asyncio else db.cache(1).get_or_load(b"k", load)
+            async def load() -> bytes:
+                if (number := next(loads)) == 1:
+                    raise OSError
+                if number == count:
+                    together.set()
+                await asyncio.wait_for(together.wait(), 30)
+                return b"v"
 
-    first = db.cache(1).lookup(b"k", lease=120)
-    monkeypatch.setattr(cache_types, "lookup", recording)
-    with ThreadPoolExecutor(count) as pool:
-        calls = [pool.submit(call) for _ in range(count)]
-        until(lambda: len(lookups) == count)
-        db.cache(1).abandon(b"k", first.token)
-    assert sorted(type(call.exception()).__name__ for call in calls) == ["NoneType"] * (count - 1) + ["OSError"]
-    assert db.cache(1).get_or_load(b"k", lambda: b"new", timeout=0) == b"new"
+            first = await cache.lookup(b"k", lease=600)
+            calls = asyncio.gather(*(cache.get_or_load(b"k", load) for _ in range(count)), return_exceptions=True)
+            await asyncio.sleep(0)
+            # The calls for one key run in order, so all the others wait by now.
+            assert (await cache.lookup(b"k", timeout=0)).state == "busy"
+            await cache.abandon(b"k", first.token)
+            return list(await calls)
+
+    assert sorted(type(result).__name__ for result in asyncio.run(main())) == ["OSError"] + ["bytes"] * (count - 1)
+    assert db.get(b"k", keyspace=1) == b"v"

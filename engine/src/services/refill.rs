@@ -1,7 +1,9 @@
 //! Leases for the refills of a cache (docs/cache.md), in the manner of Memcached's leases.
 //!
-//! Guards: while a lease lasts, one client loads the key. A refill is refused if the key was
-//! written or deleted after its token was issued. Lookups write nothing to the log.
+//! Guards: while a lease lasts, one client loads the key, unless two leases in a row have left the
+//! waiting lookups without a value. Those then share the next, so that failing loads form no line.
+//! A refill is refused if the key was written or deleted after its token was issued. Lookups write
+//! nothing to the log.
 //! Crash leaves: no leases, so refills that were under way are refused.
 
 use std::sync::Arc;
@@ -12,6 +14,7 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
 use corering_base::pending::Pending;
 use corering_base::value::ValueRef;
+use parking_lot::Mutex;
 
 use super::limits::{millis, positive_millis};
 use super::{Call, Poll, Waiting};
@@ -59,6 +62,9 @@ pub struct CacheKey {
     key: Arc<[u8]>,
 }
 
+/// The tokens of the first and the last lease for which one lookup has waited.
+type AwaitedTokens = Option<(u64, u64)>;
+
 /// Returns a value's bytes, and whether it is still fresh at `at_ms`.
 fn inspect(value: ValueRef<'_>, at_ms: u64) -> Result<(Vec<u8>, bool)> {
     if value.kind != Kind::BYTES {
@@ -91,7 +97,13 @@ impl CacheKey {
         Ok(lease.filter(|lease| last_change <= lease.last_change))
     }
 
-    fn look_up(&self, tx: &Tx<'_>, lease_ms: u64, stale_ms: u64) -> Result<(Lookup, Readiness)> {
+    fn look_up(
+        &self,
+        tx: &Tx<'_>,
+        lease_ms: u64,
+        stale_ms: u64,
+        awaited: &mut AwaitedTokens,
+    ) -> Result<(Lookup, Readiness)> {
         let CacheKey { keyspace, ref key } = *self;
         let stale = match tx.get(keyspace, key)?.map(|value| inspect(value, tx.now_ms() + stale_ms)).transpose()? {
             Some((value, true)) => return Ok((Lookup::Hit(value), Readiness::Ready)),
@@ -100,7 +112,14 @@ impl CacheKey {
         let (lease, now_ms, last_change) = (self.lease(tx)?, tx.monotonic_ms(), tx.last_change(keyspace, key)?);
         let live = lease.filter(|lease| now_ms < lease.until_ms && !planted(Canary::GrantEveryRefill));
         Ok(tx.service_state(key)?.with_leases(|leases| match (live, stale) {
-            (Some(live), None) => (Lookup::Busy, Readiness::NotYet { retry_in_ms: Some(live.until_ms - now_ms) }),
+            (Some(live), None) if awaited.is_some_and(|(first, _)| Some(first) <= live.shared_since) => {
+                leases.stats.granted += 1;
+                (Lookup::Load { token: live.token, stale: None }, Readiness::Ready)
+            }
+            (Some(live), None) => {
+                awaited.get_or_insert((live.token, live.token)).1 = live.token;
+                (Lookup::Busy, Readiness::NotYet { retry_in_ms: Some(live.until_ms - now_ms) })
+            }
             (Some(_), Some(value)) => {
                 leases.stats.stale_hits += 1;
                 (Lookup::Stale(value), Readiness::Ready)
@@ -109,7 +128,10 @@ impl CacheKey {
                 // A successor shares the token. Otherwise loads that outlast the lease would
                 // invalidate each other for ever.
                 let token = lease.map_or_else(|| tx.unique_number(), |lease| lease.token);
-                leases.set(keyspace, key, RefillLease { token, until_ms: now_ms + lease_ms, last_change }, now_ms);
+                let shared_since =
+                    awaited.filter(|(first, last)| first != last && *last != token).map(|(first, _)| first);
+                let lease = RefillLease { token, until_ms: now_ms + lease_ms, last_change, shared_since };
+                leases.set(keyspace, key, lease, now_ms);
                 leases.stats.granted += 1;
                 (Lookup::Load { token, stale }, Readiness::Ready)
             }
@@ -175,7 +197,8 @@ impl Client {
             if let Some((value, true)) = found.transpose()? {
                 return Ok(Pending::ready(Ok(Lookup::Hit(value))).into());
             }
-            let call = cached.call(0, move |cached, tx| cached.look_up(tx, lease_ms, stale_ms));
+            let awaited = Mutex::default();
+            let call = cached.call(0, move |cached, tx| cached.look_up(tx, lease_ms, stale_ms, &mut awaited.lock()));
             Ok(self.poll(Poll::new("refill", call), timeout))
         };
         start().unwrap_or_else(|error| Pending::ready(Err(error)).into())

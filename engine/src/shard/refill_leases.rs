@@ -22,6 +22,8 @@ pub(crate) struct RefillLease {
     pub until_ms: u64,
     /// The key's last change when the token was issued.
     pub last_change: CommitTs,
+    /// The lookups that have waited since this token, or an earlier one, may load too.
+    pub shared_since: Option<u64>,
 }
 
 /// Counts of refill leases since the database was opened.
@@ -91,7 +93,7 @@ mod tests {
     fn abandoned_leases_take_bounded_memory() {
         let (mut leases, keyspace) = (RefillLeases::default(), Keyspace::DEFAULT);
         let key = |token: u64| Arc::from(token.to_be_bytes().repeat(1000));
-        let lease = |token| RefillLease { token, until_ms: token, last_change: CommitTs::ZERO };
+        let lease = |token| RefillLease { token, until_ms: token, last_change: CommitTs::ZERO, shared_since: None };
         (0..5000).for_each(|token| leases.set(keyspace, &key(token), lease(token), 0));
         assert_eq!(leases.keys(keyspace).count(), BYTES_MAX / (8000 + LEASE_BYTES));
         assert!(leases.get(keyspace, &key(0)).is_none() && leases.get(keyspace, &key(4999)).is_some());

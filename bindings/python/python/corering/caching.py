@@ -1,16 +1,11 @@
 """Caches: size limits, and refills under a lease (docs/cache.md).
 
 Guards: a load that fails, is cancelled or cannot be stored releases its lease.
-
-The library hands an abandoned lease to one waiter, so callers of a failing loader would run it one
-after another. A successor that fails too therefore takes the lease of a marker key, which all
-processes see. While that lasts, waiters pass the key's lease on and load without it.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import pickle
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union
@@ -18,22 +13,8 @@ from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union
 from . import cache_types
 from ._native import lib
 from .cache_types import POLICIES, CacheStats, KeyAccess, Lookup
-from .calls import (
-    Call,
-    Service,
-    awaitable,
-    blocking,
-    deferred,
-    flag,
-    give_back,
-    give_back_async,
-    nothing,
-    optional_ms,
-    pause_ms,
-    run,
-    run_async,
-)
-from .errors import BusyError, Error, error
+from .calls import Call, Service, awaitable, blocking, deferred, flag, give_back, give_back_async, nothing, optional_ms, pause_ms
+from .errors import Error, error
 from .memoizing import Memoizer, Serializer
 from .messages import logger
 from .settings import Buffer, BytesLike, DurabilityLike, KeyspaceLike, Span, as_bytes, as_value, keyspace_number, wait_ms
@@ -45,10 +26,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _NOT_STORED = "a loaded value was not cached: %s"
-
-#: Appended to a key to name its marker. Nothing is stored under that name.
-_MARKER_SUFFIX = b"\0failing"
-_MARKER_SECONDS = 5
 
 
 def _value_of(found: Lookup) -> bytes:
@@ -113,10 +90,6 @@ class _Cache(Service):
     def _revoke_refills(self) -> Call[None]:
         """Refuses all refills of the keyspace that have begun."""
         return self._call(lib.CORERING_CACHE_REVOKE, nothing)
-
-    def _take_marker(self, key: BytesLike) -> Call[Lookup]:
-        """Marks the loads of a key as failing. The state is "busy" if they were already."""
-        return self._lookup(as_bytes(key) + _MARKER_SUFFIX, lease=_MARKER_SECONDS, timeout=0)
 
     invalidate_in = deferred(_invalidate, bool)
 
@@ -185,8 +158,7 @@ class Cache(_Cache):
         after `timeout` they raise `LockTimeoutError`. The value is fresh for `ttl`. For `stale` more
         seconds, one caller reloads it while the others get the old value.
 
-        If the load fails, one waiter takes over. If that fails too, all others call `load` at once,
-        and their results are not cached.
+        If the load fails, one waiter takes over. If that fails too, the others call `load` at once.
 
         A value that cannot be stored, or was invalidated during the load, is still returned. A
         loader that asks for its own key waits until its lease ends.
@@ -194,24 +166,12 @@ class Cache(_Cache):
         if not stale and (value := self._db.get(key, keyspace=self._keyspace)) is not None:
             return value
         optional_ms(ttl, "ttl")
-        wait_ms(timeout)
-        found = self.lookup(key, stale=stale, lease=lease, timeout=0)
-        if has_waited := found.state == "busy":
-            found = self.lookup(key, stale=stale, lease=lease, timeout=timeout)
+        found = self.lookup(key, stale=stale, lease=lease, timeout=timeout)
         if found.state != "load":
             return _value_of(found)
         unused = [self._abandon(key, found.token)]
         try:
-            if has_waited and self._is_failing(key):
-                give_back(self._db, unused)
-                unused.clear()
-                return as_value(finished(load()))
-            try:
-                value = as_value(finished(load()))
-            except Exception:
-                if has_waited:
-                    give_back(self._db, [self._take_marker(key)])
-                raise
+            value = as_value(finished(load()))
             try:
                 self.fill(key, found.token, value, ttl=ttl, stale=stale)
                 unused.clear()
@@ -220,13 +180,6 @@ class Cache(_Cache):
             return value
         finally:
             give_back(self._db, unused)
-
-    def _is_failing(self, key: BytesLike) -> bool:
-        with contextlib.suppress(Error):
-            found = run(self._db, probe := self._take_marker(key))
-            give_back(self._db, probe.undo(found))
-            return found.state == "busy"
-        return False
 
     def clear(self, prefix: BytesLike = b"") -> None:
         """Atomically invalidates all keys of the keyspace, or those with `prefix`."""
@@ -259,27 +212,12 @@ class AsyncCache(_Cache):
         if not stale and not self._db._remote and (value := self._db.get(key, keyspace=self._keyspace)) is not None:
             return value
         optional_ms(ttl, "ttl")
-        wait_ms(timeout)
-        found = Lookup("busy", None, 0)
-        # Only a lookup that may wait outlasts a full inbox.
-        with contextlib.suppress(BusyError):
-            found = await self.lookup(key, stale=stale, lease=lease, timeout=0)
-        if has_waited := found.state == "busy":
-            found = await self.lookup(key, stale=stale, lease=lease, timeout=timeout)
+        found = await self.lookup(key, stale=stale, lease=lease, timeout=timeout)
         if found.state != "load":
             return _value_of(found)
         unused = [self._abandon(key, found.token)]
         try:
-            if has_waited and await self._is_failing(key):
-                await give_back_async(self._queue, unused)
-                unused.clear()
-                return as_value(await awaited(load()))
-            try:
-                value = as_value(await awaited(load()))
-            except Exception:
-                if has_waited:
-                    await give_back_async(self._queue, [self._take_marker(key)])
-                raise
+            value = as_value(await awaited(load()))
             try:
                 await self.fill(key, found.token, value, ttl=ttl, stale=stale)
                 unused.clear()
@@ -293,13 +231,6 @@ class AsyncCache(_Cache):
         finally:
             if unused:
                 await asyncio.shield(give_back_async(self._queue, unused))
-
-    async def _is_failing(self, key: BytesLike) -> bool:
-        with contextlib.suppress(Error):
-            found = await run_async(self._queue, probe := self._take_marker(key))
-            await give_back_async(self._queue, probe.undo(found))
-            return found.state == "busy"
-        return False
 
     async def clear(self, prefix: BytesLike = b"") -> None:
         """Like `Cache.clear`, in another thread."""

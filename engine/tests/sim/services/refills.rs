@@ -98,6 +98,31 @@ fn a_waiter_takes_over_from_a_loader_that_fails_or_hangs() {
 }
 
 #[test]
+fn waiters_load_together_after_two_leases_that_left_no_value() {
+    run_alone(0, async |sim, _, user| {
+        let wait = || user.db.cache_lookup(&key(), OPTIONS, Duration::MAX);
+        let end = |token| [key().abandon(token), key().invalidate(Duration::ZERO).unwrap()];
+        for way in 0..2 {
+            let first = token_of(look_up(&user).await);
+            let [successor, others @ ..] = [(); 100].map(|()| wait());
+            user.db.call(end(first)[way].clone()).await.unwrap();
+            let second = token_of(successor.await.unwrap());
+            let (late, began_ns) = (wait(), sim.now_ns());
+            user.db.call(end(second)[way].clone()).await.unwrap();
+            let mut shared = 0;
+            for other in others {
+                shared = token_of(other.await.unwrap());
+            }
+            assert!(Duration::from_nanos(sim.now_ns() - began_ns) < OPTIONS.lease, "they load one after another");
+            assert_eq!(look_up(&user).await, Lookup::Busy);
+            assert!(user.call(key().fill(shared, b"value", None)).await.unwrap());
+            assert_eq!(late.await.unwrap(), Lookup::Hit(b"value".into()));
+            user.call(key().invalidate(Duration::ZERO)).await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn a_stale_value_is_served_while_one_client_reloads_it() {
     run_alone(0, async |_, _, user| {
         let mut token = token_of(look_up(&user).await);
