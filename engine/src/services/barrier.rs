@@ -3,6 +3,7 @@
 //!
 //! Guards: the barrier's state commits together with the participant's own writes.
 
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,10 +13,10 @@ use corering_base::ids::{Expiry, Keyspace, Kind};
 use corering_format::services::BARRIERS;
 
 use super::codec::Record;
-use super::limits::positive_millis;
+use super::limits::{check_count, positive_millis};
 use super::saga::Phase;
 use super::{Call, Refusal};
-use crate::client::Transaction;
+use crate::client::{Client, ScanRange, Transaction};
 
 /// The maximum length of a barrier's id, in bytes.
 pub const BARRIER_ID_MAX: usize = 1024;
@@ -41,6 +42,13 @@ pub struct Barrier {
     retention_ms: Option<u64>,
 }
 
+fn check_id(id: &[u8]) -> Result<()> {
+    match id.len() {
+        1..=BARRIER_ID_MAX => Ok(()),
+        len => Err(Error::invalid(format!("a barrier id must have 1 to {BARRIER_ID_MAX} bytes, not {len}"))),
+    }
+}
+
 impl Barrier {
     /// The arguments of [`Barrier::new`].
     #[doc(hidden)]
@@ -51,12 +59,7 @@ impl Barrier {
     /// `id` is the task's [`barrier_id`](super::saga::Task::barrier_id). The state is kept for
     /// `retention`, which must outlast the run, or else for ever.
     pub fn new(id: &[u8], phase: Phase, retention: Option<Duration>) -> Result<Barrier> {
-        if !(1..=BARRIER_ID_MAX).contains(&id.len()) {
-            return Err(Error::invalid(format!(
-                "a barrier id must have 1 to {BARRIER_ID_MAX} bytes, not {}",
-                id.len()
-            )));
-        }
+        check_id(id)?;
         let retention_ms = retention.map(|time| positive_millis("the retention", time)).transpose()?;
         Ok(Barrier { id: id.into(), phase, retention_ms })
     }
@@ -71,6 +74,21 @@ impl Barrier {
             }
             Ok(verdict)
         })
+    }
+
+    /// Deletes a barrier's state, so that a later call with this id counts as the first. The result
+    /// says whether there was one.
+    pub fn forget(id: &[u8]) -> Result<Call<bool>> {
+        check_id(id)?;
+        let id = Arc::<[u8]>::from(id);
+        Ok(Call::new((BARRIERS, Arc::clone(&id)), 1, move |tx| {
+            tx.check_writable(Keyspace::DEFAULT)?;
+            let exists = tx.has(BARRIERS, &id)?;
+            if exists {
+                tx.delete(BARRIERS, &id)?;
+            }
+            Ok(exists)
+        }))
     }
 
     /// The stored state is the last phase that arrived for the first time.
@@ -96,6 +114,22 @@ impl Barrier {
     fn next_state(&self, verdict: Verdict, now_ms: u64) -> Option<(Vec<u8>, Expiry)> {
         let expiry = self.retention_ms.map_or(Expiry::NEVER, |ms| Expiry::at_ms(now_ms + ms));
         matches!(verdict, Verdict::Proceed | Verdict::NothingToCompensate).then(|| (self.phase.encode(), expiry))
+    }
+}
+
+impl Client {
+    /// Lists the first `count` barrier ids that follow `after`, which is empty at first.
+    pub async fn barriers(&self, after: &[u8], count: usize) -> Result<Vec<Vec<u8>>> {
+        check_count("ids", count)?;
+        let range = ScanRange { lower: Bound::Excluded(after.to_vec()), ..ScanRange::all(BARRIERS) };
+        let (client, mut ids) = (self.ignoring_intents(), Vec::new());
+        let mut scan = client.scan_async(&client.view()?, range).await?;
+        while ids.len() < count
+            && let Some((id, _)) = scan.next_key()?
+        {
+            ids.push(id.to_vec());
+        }
+        Ok(ids)
     }
 }
 

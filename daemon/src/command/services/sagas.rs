@@ -2,6 +2,7 @@
 
 use corering_engine::Client;
 use corering_engine::runtime::LocalFuture;
+use corering_engine::services::COUNT_MAX;
 use corering_engine::services::barrier::{Barrier, Verdict};
 use corering_engine::services::saga::{
     Failure, Phase, Plan, Resume, Run, RunFilter, Saga, SagaStats, Started, Step, Task, Unfinished,
@@ -95,6 +96,16 @@ pub const COMMANDS: &[Command] = &[
         .summary("Returns 1 if a participant must do its work, and 0 if it must skip it.")
         .details("Use it in the `EXEC`, script or transaction that has the work. After a 0, the remaining commands of an `EXEC` do not \
             run, and reply null. `TRY` and `CANCEL` are aliases of `ACTION` and `COMPENSATE`."),
+    row("saga.barriers", -1, Flags::READONLY.or(ALONE), Handler::Async(barriers))
+        .keys(&[])
+        .usage("[AFTER <barrier-id>] [COUNT <count>]")
+        .complexity("O(N) where N is the number of ids returned")
+        .summary("Returns the ids of the first 1,000 barriers, in order. Like `KEYS`, it needs no permission for them."),
+    row("saga.forget", 2, WRITES, Handler::Keys(forget))
+        .categories(Categories::SAGA.or(Categories::DANGEROUS))
+        .usage("<barrier-id>")
+        .summary("Deletes a barrier's state. Returns 1 if it existed, else 0.")
+        .details("A later call with this id counts as the first, so its run must have ended."),
 ];
 
 fn saga(request: Request<'_>) -> Result<Saga, CommandError> {
@@ -267,4 +278,18 @@ fn barrier<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let barrier = Barrier::new(request.arg(1), phase, retention.time()?)?;
     let call = barrier.clone().into_call().map(|verdict| (integer(verdict == Verdict::Proceed), Vec::new()));
     Work::call(request.arg(1), call, CallKind::Barrier(barrier))
+}
+
+fn barriers<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    Box::pin(async move {
+        let ([after, count], []) = options::parse(request.skip(1), ["AFTER", "COUNT"], [])?;
+        let count = count.number()?.unwrap_or(COUNT_MAX);
+        let ids = session.client().barriers(after.value.unwrap_or_default(), count).await?;
+        replies::list(&mut session.reply(), ids, |reply, id| reply.bulk(&id));
+        Ok(())
+    })
+}
+
+fn forget<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    write(request, Barrier::forget(request.arg(1))?, integer)
 }

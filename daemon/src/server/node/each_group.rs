@@ -87,7 +87,7 @@ impl Routing<'_> {
             "cache.stats" => self.cache_stats(request).await?,
             "keys" => self.list(request, None).await?,
             "lock.list" => self.list(request, Some(LIST_DEFAULT)).await?,
-            "mq.list" | "saga.list" => self.list(request, Some(COUNT_MAX)).await?,
+            "mq.list" | "saga.list" | "saga.barriers" => self.list(request, Some(COUNT_MAX)).await?,
             "dbsize" | "client|unblock" => {
                 self.ask_all(request).await.map(|counts| self.session.reply().integer(sum(&counts)))?
             }

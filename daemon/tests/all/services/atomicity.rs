@@ -63,6 +63,23 @@ fn a_barrier_skips_the_rest_of_its_exec() {
 }
 
 #[test]
+fn barriers_can_be_listed_and_forgotten() {
+    let (_server, client) = &mut start();
+    ["d", "b", "a", "c"].iter().for_each(|id| assert_eq!(client.integer(&format!("SAGA.BARRIER {id} ACTION")), 1));
+    check(
+        client,
+        "SAGA.BARRIERS => [a b c d]
+        SAGA.BARRIERS AFTER a COUNT 2 => [b c]
+        SAGA.BARRIERS COUNT 0 => ERR *
+        SAGA.FORGET b => 1
+        SAGA.FORGET b => 0
+        SAGA.BARRIERS => [a c d]
+        SAGA.BARRIER a ACTION => 0
+        SAGA.BARRIER b ACTION => 1",
+    );
+}
+
+#[test]
 fn an_interactive_transaction_runs_its_calls_at_the_commit() {
     let (_server, client) = &mut start();
     client.integer("MQ.SEND in job");

@@ -162,6 +162,12 @@ impl QueueStore<'_, '_> {
         Ok(true)
     }
 
+    pub(super) fn release(&mut self, receipt: Receipt) -> Result<()> {
+        let delivery = self.end_delivery(receipt)?;
+        let attempts = delivery.attempts.saturating_sub(1);
+        self.insert(receipt.id, &Delivery { stage: Stage::Waiting, due_ms: self.now_ms, attempts, ..delivery })
+    }
+
     pub(super) fn extend(&mut self, receipt: Receipt, visibility_ms: u64) -> Result<()> {
         let delivery = self.end_delivery(receipt)?;
         self.insert(receipt.id, &Delivery { due_ms: self.now_ms + visibility_ms, ..delivery })

@@ -147,6 +147,12 @@ impl Queue {
         }))
     }
 
+    /// Gives back a message that its consumer has not looked at. It is due at once, and the delivery
+    /// does not count as an attempt.
+    pub fn release(&self, receipt: Receipt) -> Call<()> {
+        self.0.call(MESSAGE_BYTES, move |store: &mut QueueStore<'_, '_>, _| store.release(receipt))
+    }
+
     /// Restarts the visibility timeout of a delivery. The receipt stays the same.
     pub fn extend(&self, receipt: Receipt, visibility: Option<Duration>) -> Result<Call<()>> {
         let visibility_ms = visibility_ms(visibility)?;

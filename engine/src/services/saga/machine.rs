@@ -1,7 +1,7 @@
 //! The state machine of one run, without storage (docs/internals/services.md).
 //!
 //! Guards: a run ends with all actions and confirms done, or with every action that was ever
-//! claimed compensated, in reverse order. A confirm or compensation is retried or parked, and never
+//! claimed and not released compensated, in reverse order. A confirm or compensation is retried or parked, and never
 //! dropped.
 
 use corering_base::canary::{Canary, planted};
@@ -37,6 +37,11 @@ impl StoredRun {
             self.due_ms = now_ms + self.current_step().timeout_ms;
         }
         self.progress == Progress::Claimed
+    }
+
+    /// Undoes the claim.
+    pub(super) fn release(&mut self, now_ms: u64) {
+        (self.progress, self.due_ms, self.attempts) = (Progress::Waiting, now_ms, self.attempts.saturating_sub(1));
     }
 
     pub(super) fn succeed(&mut self, result: &[u8], now_ms: u64) {
@@ -138,7 +143,10 @@ mod tests {
         let mut all = match run.progress {
             Progress::Ended => vec![],
             Progress::Parked => vec![after(seen, &|run| run.resume(now_ms))],
-            Progress::Waiting => vec![after(seen, &|run| _ = run.claim(1, now_ms))],
+            Progress::Waiting => vec![
+                after(seen, &|run| _ = run.claim(1, now_ms)),
+                after(seen, &|run| _ = run.claim(1, now_ms).then(|| run.release(now_ms))),
+            ],
             Progress::Claimed => vec![
                 after(succeeded, &|run| run.succeed(b"", now_ms)),
                 after(seen, &|run| run.fail(Failure::Transient, b"e", now_ms)),
@@ -146,6 +154,15 @@ mod tests {
                 after(seen, &|run| assert!(!run.claim(1, now_ms))),
             ],
         };
+        if run.state() == RunState::Running && run.progress == Progress::Waiting {
+            let abort_unseen = |run: &mut StoredRun| {
+                if run.claim(1, now_ms) {
+                    run.abort(b"e", now_ms);
+                    run.release(now_ms);
+                }
+            };
+            all.push(after(Seen { is_aborted: true, ..seen }, &abort_unseen));
+        }
         if run.state() == RunState::Running {
             all.push(after(Seen { is_aborted: true, ..seen }, &|run| run.abort(b"e", now_ms)));
         }

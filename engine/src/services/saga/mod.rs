@@ -128,6 +128,12 @@ impl Saga {
         }))
     }
 
+    /// Gives back a task whose work has not begun. It is due at once, and the claim does not count as
+    /// an attempt, so it needs no compensation.
+    pub fn release(&self, id: &[u8], token: u64) -> Result<Call<()>> {
+        self.change(id, 0, move |run, now_ms| run.check_token(token, now_ms).map(|()| run.release(now_ms)))
+    }
+
     /// Restarts the timeout of a claimed task, with `timeout` or that of its step.
     pub fn extend(&self, id: &[u8], token: u64, timeout: Option<Duration>) -> Result<Call<()>> {
         let timeout_ms = timeout.map(|time| positive_millis("the timeout", time)).transpose()?;

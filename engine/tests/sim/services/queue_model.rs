@@ -161,6 +161,13 @@ impl Model {
                         .insert(receipt.id, Entry { due_ms, receipt: None, ..entry });
                 }
             }
+            16 if count % 2 == 0 => {
+                let result = self.call(Ok(queue.release(receipt))).await;
+                if self.is_accepted(&[receipt], &result) {
+                    let entry = self.live.get_mut(&receipt.id).unwrap();
+                    (entry.due_ms, entry.receipt, entry.attempts) = (self.now_ms, None, entry.attempts - 1);
+                }
+            }
             16 => {
                 let result = self.call(queue.extend(receipt, Some(MS * ms as u32))).await;
                 if self.is_accepted(&[receipt], &result) {
