@@ -402,7 +402,7 @@ enum corering_open_flags
      * Share the directory with other processes that pass this flag. One of them runs the engine with
      * its options and serves the others on a socket in the directory; when it is gone, the next caller
      * takes over. The handle works like that of `corering_connect`, and has the calls about a directory
-     * too. Not with READ_ONLY or MUST_NOT_EXIST.
+     * too. With READ_ONLY it refuses writes, but may still run the engine. Not with MUST_NOT_EXIST.
      */
     CORERING_OPEN_SHARED = 64,
     /**
@@ -1127,6 +1127,11 @@ enum corering_mq_kind
      * Lists up to `count` names that follow `queue`, which is empty at first. Reply: `names`.
      */
     CORERING_MQ_LIST = 17,
+    /**
+     * Write. Gives back the delivery `receipt`, which nobody has looked at, for example after a
+     * cancelled wait; or STALE. It does not count as an attempt.
+     */
+    CORERING_MQ_RELEASE = 18,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L
@@ -1249,6 +1254,20 @@ enum corering_saga_kind
      * Lists up to `count` names that follow `saga`, which is empty at first. Reply: `names`.
      */
     CORERING_SAGA_LIST = 12,
+    /**
+     * Write. Gives back the task `id`, `token`, whose work has not begun; or STALE. It does not
+     * count as an attempt, and is not compensated.
+     */
+    CORERING_SAGA_RELEASE = 13,
+    /**
+     * Lists up to `count` barrier ids that follow `saga`, which is empty at first. Reply: `names`.
+     */
+    CORERING_SAGA_BARRIERS = 14,
+    /**
+     * Write. Deletes the state of the barrier whose id is in `saga`. Reply: `number` is 1 if it
+     * existed.
+     */
+    CORERING_SAGA_FORGET = 15,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L
@@ -1781,6 +1800,11 @@ typedef struct corering_connect_options {
     const char *cert_file;
     const char *key_file;
 } corering_connect_options;
+
+/**
+ * Says whether the calling thread should stop waiting for a server.
+ */
+typedef bool (*corering_interrupt_check)(void);
 
 /**
  * Bytes allocated by the library. Free them with `corering_value_free`. An all-zero value (null
@@ -3492,6 +3516,19 @@ corering_status corering_connect(uint32_t abi_version,
  * Safety: no pointers.
  */
 corering_status corering_set_deadline(uint64_t wait_ms);
+
+/**
+ * Sets a function that this thread calls about ten times a second while it waits in a call on a
+ * connected or shared database. When that returns true, for example after SIGINT, the call ends as
+ * it would at its deadline. Null removes the function.
+ *
+ * Owns: nothing.
+ * Writes: nothing.
+ * Threads: any; it affects only the calling thread.
+ * Status: OK.
+ * Safety: `check` returns, and calls no function of this library.
+ */
+corering_status corering_set_interrupt_check(corering_interrupt_check check);
 
 /**
  * Takes a consistent online backup of the database. The directory `dest` must be missing, be

@@ -38,8 +38,8 @@ pub mod tls;
 mod transient_sessions;
 
 pub use client::{
-    Batch, Call, Canceller, ConnectOptions, Connection, Cursor, Load, LoadMonitor, Snapshot, Transaction, Watch,
-    set_deadline,
+    Batch, Call, Canceller, ConnectOptions, Connection, Cursor, InterruptCheck, Load, LoadMonitor, Snapshot,
+    Transaction, Watch, set_deadline, set_interrupt_check,
 };
 pub(crate) use corering_engine as engine;
 pub use error::{Error, Result};

@@ -8,7 +8,7 @@ use crate::engine::slots::SlotRange;
 use crate::engine::wire::Wire;
 use crate::engine::*;
 use crate::op::Op;
-use crate::service::ServiceOp;
+use crate::service::{CacheOp, ServiceOp};
 use crate::{Error, Result};
 
 pub const VERSION: u32 = 1;
@@ -325,6 +325,24 @@ pub enum Effect {
 }
 
 impl Request<'_> {
+    /// Whether a read-only handle refuses it. A transaction without writes may commit.
+    pub fn writes(&self) -> bool {
+        use Request::*;
+        match self {
+            Tx { op: TxOp::Commit, .. } | Keyspace { op: KeyspaceOp::Open, .. } => false,
+            Tx {
+                op: TxOp::Write { .. } | TxOp::GetForUpdate { .. } | TxOp::MayPut { .. } | TxOp::Barrier { .. },
+                ..
+            }
+            | Load { .. }
+            | Directory { op: DirectoryOp::Checkpoint | DirectoryOp::Compact }
+            | Service { op: ServiceOp::Cache { op: CacheOp::Lookup { .. } | CacheOp::Revoke, .. }, .. } => true,
+            Lock { op, .. } => !matches!(op, LockOp::Info { .. }),
+            Session { op } => !matches!(op, SessionOp::List),
+            other => other.effect() != Effect::Read,
+        }
+    }
+
     pub fn effect(&self) -> Effect {
         use Request::*;
         match self {

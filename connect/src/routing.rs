@@ -43,7 +43,7 @@ impl ServiceOp<'_> {
     pub(crate) fn slot(&self) -> Option<u16> {
         match self {
             Self::Queue { op: QueueOp::List { .. }, .. }
-            | Self::Saga { op: SagaOp::List { .. }, .. }
+            | Self::Saga { op: SagaOp::List { .. } | SagaOp::Barriers { .. }, .. }
             | Self::Cache { op: CacheOp::Revoke | CacheOp::SetLimit { .. } | CacheOp::Stats, .. } => None,
             Self::Queue { name, .. } | Self::Saga { name, .. } | Self::Cache { key: name, .. } => Some(slot_of(name)),
         }

@@ -3,6 +3,10 @@
 
 use std::time::Duration;
 
+use futures_lite::future::block_on;
+
+use crate::engine::runtime::LocalFuture;
+use crate::engine::services::barrier::Barrier;
 use crate::engine::services::queue::{
     DeadLetter, DeadLetters, Message, NewMessage, Queue, QueueConfig, QueueStats, Receipt, Retry, Sent, Undecided,
 };
@@ -45,6 +49,7 @@ message! {
         15 => Delete,
         /// The names after this one.
         16 => List { count: usize },
+        17 => Release { receipt: Receipt },
     }
 }
 
@@ -65,6 +70,11 @@ message! {
         10 => Delete { unfinished: Unfinished },
         /// The names after this one.
         11 => List { count: usize },
+        12 => Release { id: &'a [u8], token: u64 },
+        /// The ids after this name.
+        13 => Barriers { count: usize },
+        /// The name is the barrier's id.
+        14 => ForgetBarrier,
     }
 }
 
@@ -151,6 +161,8 @@ pub enum Prepared {
     Poll(Poll<Reply>),
     Lookup(CacheKey, LookupOptions),
     Direct(Start),
+    /// A short scan. [`Prepared::start`] blocks for it, and [`Prepared::run`] does not.
+    Scan(Box<dyn FnOnce(Client) -> LocalFuture<'static, Result<Reply>>>),
 }
 
 impl Prepared {
@@ -173,11 +185,20 @@ impl Prepared {
         match self {
             Prepared::Write(call) => (client.call_at(call, level), Cancel::default()),
             Prepared::Direct(start) => (start(client), Cancel::default()),
+            Prepared::Scan(scan) => (Pending::ready(block_on(scan(client.clone()))), Cancel::default()),
             Prepared::Poll(poll) => client.poll_at(poll, wait, level).into_parts(),
             Prepared::Lookup(key, options) => {
                 let (pending, cancel) = client.cache_lookup(&key, options, wait).into_parts();
                 (pending.then(|lookup| Ok(Reply::Lookup(lookup))), cancel)
             }
+        }
+    }
+
+    /// Runs it on a shard's thread. A poll does not wait.
+    pub(crate) async fn run(self, client: &Client) -> Result<Reply> {
+        match self {
+            Prepared::Scan(scan) => scan(client.clone()).await,
+            other => other.start(client, Duration::ZERO, None).0.await,
         }
     }
 }
@@ -203,7 +224,15 @@ impl ServiceOp<'_> {
         use ServiceOp::*;
         match self {
             Queue { op: QueueOp::DeadLetters { .. } | QueueOp::Stats | QueueOp::List { .. }, .. }
-            | Saga { op: SagaOp::Outcome { .. } | SagaOp::Runs { .. } | SagaOp::Stats | SagaOp::List { .. }, .. }
+            | Saga {
+                op:
+                    SagaOp::Outcome { .. }
+                    | SagaOp::Runs { .. }
+                    | SagaOp::Stats
+                    | SagaOp::List { .. }
+                    | SagaOp::Barriers { .. },
+                ..
+            }
             | Cache { op: CacheOp::Lookup { .. } | CacheOp::Access | CacheOp::Revoke | CacheOp::Stats, .. } => {
                 Effect::Read
             }
@@ -225,6 +254,7 @@ impl QueueOp<'_> {
             Self::Receive { count, visibility } => Poll(queue?.receive(count, visibility)?.map(Reply::Messages)),
             Self::Ack { receipts } => Write(queue?.ack(receipts)?.map(Reply::done)),
             Self::Reject { receipt, retry, reason } => Write(queue?.reject(receipt, retry, reason)?.map(Reply::flag)),
+            Self::Release { receipt } => Write(queue?.release(receipt).map(Reply::done)),
             Self::Extend { receipt, visibility } => Write(queue?.extend(receipt, visibility)?.map(Reply::done)),
             Self::Prepare { id, message, check_after } => {
                 Write(queue?.prepare(id, message, check_after)?.map(Reply::flag))
@@ -265,6 +295,7 @@ impl SagaOp<'_> {
             Self::Fail { id, token, failure, reason } => {
                 Write(saga?.fail(id, token, failure, reason)?.map(Reply::done))
             }
+            Self::Release { id, token } => Write(saga?.release(id, token)?.map(Reply::done)),
             Self::Extend { id, token, timeout } => Write(saga?.extend(id, token, timeout)?.map(Reply::done)),
             Self::Abort { id, reason } => Write(saga?.abort(id, reason)?.map(Reply::done)),
             Self::Resume { id, how } => Write(saga?.resume(id, how)?.map(Reply::done)),
@@ -283,6 +314,13 @@ impl SagaOp<'_> {
                 let after = name.to_vec();
                 Prepared::in_place(move |db| db.sagas(&after, count).map(Reply::Names))
             }
+            Self::Barriers { count } => {
+                let after = name.to_vec();
+                Prepared::Scan(Box::new(move |db| {
+                    Box::pin(async move { db.barriers(&after, count).await.map(Reply::Names) })
+                }))
+            }
+            Self::ForgetBarrier => Write(Barrier::forget(name)?.map(Reply::flag)),
         })
     }
 }

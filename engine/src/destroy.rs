@@ -16,7 +16,7 @@ use corering_base::layout::{
 };
 use corering_format::mirror_file::MirrorFile;
 use corering_format::superblock::Superblock;
-use corering_runtime::host::Machine;
+use corering_runtime::host::{InUse, Machine};
 use corering_runtime::{Fs, Host, LockError, OpenMode};
 
 use crate::backup::{is_backup, is_group_dir};
@@ -47,6 +47,10 @@ pub fn destroy(dir: &Path) -> Result<DestroyReport> {
         return Err(Error::invalid("the path is empty"));
     }
     match Machine::new(dir, false) {
+        // The owner of a shared directory has ended, and no other process has taken over yet.
+        Ok(host) if InUse::is_marked(dir) && host.fs().lock_shared(Path::new(LOCK_FILE)).is_ok() => {
+            Err(Error::Locked { path: host.fs().root(), holder_pid: None })
+        }
         Ok(host) => destroy_on(&host),
         Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(DestroyReport::default()),
         Err(error) => Err(error),

@@ -1,4 +1,4 @@
-//! Connecting to a server or a cluster, and deadlines for remote calls.
+//! Connecting to a server or a cluster, and deadlines and interruptions of remote calls.
 
 #![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
@@ -6,7 +6,7 @@ use std::ffi::{CStr, c_char};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use corering_connect::{ConnectOptions, Connection, set_deadline};
+use corering_connect::{ConnectOptions, Connection, set_deadline, set_interrupt_check};
 
 use crate::db::{Db, corering_db};
 use crate::engine::CommitTs;
@@ -167,6 +167,27 @@ pub unsafe extern "C" fn corering_connect(
 pub extern "C" fn corering_set_deadline(wait_ms: u64) -> corering_status {
     guarded!(|_c| {
         set_deadline(span::timeout(wait_ms)?.and_then(|left| Instant::now().checked_add(left)));
+        Ok(CORERING_OK)
+    })
+}
+
+/// Says whether the calling thread should stop waiting for a server.
+#[allow(non_camel_case_types)]
+pub type corering_interrupt_check = Option<extern "C" fn() -> bool>;
+
+/// Sets a function that this thread calls about ten times a second while it waits in a call on a
+/// connected or shared database. When that returns true, for example after SIGINT, the call ends as
+/// it would at its deadline. Null removes the function.
+///
+/// Owns: nothing.
+/// Writes: nothing.
+/// Threads: any; it affects only the calling thread.
+/// Status: OK.
+/// Safety: `check` returns, and calls no function of this library.
+#[unsafe(no_mangle)]
+pub extern "C" fn corering_set_interrupt_check(check: corering_interrupt_check) -> corering_status {
+    guarded!(|_c| {
+        set_interrupt_check(check);
         Ok(CORERING_OK)
     })
 }

@@ -113,7 +113,8 @@ impl Operation for corering_mq_op {
                 CORERING_MQ_STATS,
                 CORERING_MQ_PURGE,
                 CORERING_MQ_DELETE,
-                CORERING_MQ_LIST
+                CORERING_MQ_LIST,
+                CORERING_MQ_RELEASE
             ]
         )?;
         let name = self.queue.take(c, "queue")?;
@@ -131,6 +132,7 @@ impl Operation for corering_mq_op {
                 retry: self.take_retry()?,
                 reason: self.reason.take(c, "reason")?,
             },
+            CORERING_MQ_RELEASE => QueueOp::Release { receipt: receipt(take(&mut self.receipt)) },
             CORERING_MQ_EXTEND => {
                 QueueOp::Extend { receipt: receipt(take(&mut self.receipt)), visibility: self.take_visibility()? }
             }

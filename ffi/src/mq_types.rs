@@ -53,6 +53,9 @@ pub enum corering_mq_kind {
     CORERING_MQ_DELETE = 16,
     /// Lists up to `count` names that follow `queue`, which is empty at first. Reply: `names`.
     CORERING_MQ_LIST = 17,
+    /// Write. Gives back the delivery `receipt`, which nobody has looked at, for example after a
+    /// cancelled wait; or STALE. It does not count as an attempt.
+    CORERING_MQ_RELEASE = 18,
 }
 
 /// When a rejected message is delivered again, if it has attempts left.

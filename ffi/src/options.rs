@@ -65,7 +65,7 @@ pub enum corering_open_flags {
     /// Share the directory with other processes that pass this flag. One of them runs the engine with
     /// its options and serves the others on a socket in the directory; when it is gone, the next caller
     /// takes over. The handle works like that of `corering_connect`, and has the calls about a directory
-    /// too. Not with READ_ONLY or MUST_NOT_EXIST.
+    /// too. With READ_ONLY it refuses writes, but may still run the engine. Not with MUST_NOT_EXIST.
     CORERING_OPEN_SHARED = 64,
     /// Let scans, counts and backups omit the keys of a damaged block, instead of returning CORRUPT.
     // Released programs test that 128 is refused.

@@ -76,7 +76,10 @@ impl Operation for corering_saga_op {
                 CORERING_SAGA_RUNS,
                 CORERING_SAGA_STATS,
                 CORERING_SAGA_DELETE,
-                CORERING_SAGA_LIST
+                CORERING_SAGA_LIST,
+                CORERING_SAGA_RELEASE,
+                CORERING_SAGA_BARRIERS,
+                CORERING_SAGA_FORGET
             ]
         )?;
         let name = self.saga.take(c, "saga")?;
@@ -123,14 +126,21 @@ impl Operation for corering_saga_op {
                 unfinished: if self.take_flag(CORERING_SAGA_FORCE) { Unfinished::Abandon } else { Unfinished::Refuse },
             },
             CORERING_SAGA_LIST => SagaOp::List { count: take(&mut self.count) },
+            CORERING_SAGA_RELEASE => SagaOp::Release { id: self.id.take(c, "id")?, token: take(&mut self.token) },
+            CORERING_SAGA_BARRIERS => SagaOp::Barriers { count: take(&mut self.count) },
+            CORERING_SAGA_FORGET => SagaOp::ForgetBarrier,
         };
         let wait = match kind {
             CORERING_SAGA_CLAIM | CORERING_SAGA_GET => take_wait(&mut self.wait_ms)?,
             _ => Duration::ZERO,
         };
         let level = match kind {
-            CORERING_SAGA_GET | CORERING_SAGA_RUNS | CORERING_SAGA_STATS | CORERING_SAGA_DELETE
-            | CORERING_SAGA_LIST => None,
+            CORERING_SAGA_GET
+            | CORERING_SAGA_RUNS
+            | CORERING_SAGA_STATS
+            | CORERING_SAGA_DELETE
+            | CORERING_SAGA_LIST
+            | CORERING_SAGA_BARRIERS => None,
             _ => self.take_level()?,
         };
         Ok(Request { op: ServiceOp::Saga { name, op }, wait, level })

@@ -41,6 +41,14 @@ pub enum corering_saga_kind {
     CORERING_SAGA_DELETE = 11,
     /// Lists up to `count` names that follow `saga`, which is empty at first. Reply: `names`.
     CORERING_SAGA_LIST = 12,
+    /// Write. Gives back the task `id`, `token`, whose work has not begun; or STALE. It does not
+    /// count as an attempt, and is not compensated.
+    CORERING_SAGA_RELEASE = 13,
+    /// Lists up to `count` barrier ids that follow `saga`, which is empty at first. Reply: `names`.
+    CORERING_SAGA_BARRIERS = 14,
+    /// Write. Deletes the state of the barrier whose id is in `saga`. Reply: `number` is 1 if it
+    /// existed.
+    CORERING_SAGA_FORGET = 15,
 }
 
 /// Flags of `corering_saga_op`, each for one kind.

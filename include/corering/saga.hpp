@@ -26,6 +26,24 @@ public:
         return try_list(database, after, count).value();
     })
 
+    /// Lists up to `count` barrier ids that follow `after`.
+    static result<std::vector<std::string>> try_barriers(const db &database, bytes after = {}, std::size_t count = 1000) {
+        auto op = saga(database, after).plain(CORERING_SAGA_BARRIERS);
+        op.count = count;
+        return call<std::vector<std::string>>(op, detail::reply_names).try_run();
+    }
+    CORERING_THROWING(static auto barriers(const db &database, bytes after = {}, std::size_t count = 1000) {
+        return try_barriers(database, after, count).value();
+    })
+
+    /// Deletes the state of a barrier whose run has ended. Returns whether it existed.
+    static result<bool> try_forget_barrier(const db &database, bytes id) {
+        return call<bool>(saga(database, id).plain(CORERING_SAGA_FORGET), detail::reply_flag).try_run();
+    }
+    CORERING_THROWING(static bool forget_barrier(const db &database, bytes id) {
+        return try_forget_barrier(database, id).value();
+    })
+
     /// Appends a step. Code that only starts runs, or uses `claim`, passes `{}` for the handlers.
     saga &step(bytes name, step_handler action, step_handler compensate, step_options options = {}) {
         steps_.push_back({std::string(name), options, std::move(action), {}, std::move(compensate), false});

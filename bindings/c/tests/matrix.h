@@ -73,6 +73,7 @@ CALL(scan_options_init) { return corering_scan_options_init(AT(0), LEN(0)); }
 CALL(connect_options_init) { return corering_connect_options_init(AT(0), LEN(0)); }
 CALL(connect) { return corering_connect(CORERING_ABI_VERSION, AT(0), AT(1), AT(2)); }
 CALL(set_deadline) { (void)a; return corering_set_deadline(CORERING_WAIT_FOREVER); }
+CALL(set_interrupt_check) { (void)a; return corering_set_interrupt_check(NULL); }
 CALL(open) { return corering_open(CORERING_ABI_VERSION, AT(0), AT(1), AT(2)); }
 CALL(close) { return corering_close(AT(0)); }
 CALL(sync) { return corering_sync(AT(0)); }
@@ -326,6 +327,7 @@ static const struct function functions[] = {
     F(connect_options_init, OK, OK, POINTERS(OUT_BUFFER(options, PLAIN, sizeof(corering_connect_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_connect_options), INVALID})),
     F(connect, CORERING_ERROR_DISCONNECTED, OK, POINTERS(IN(url, UNSERVED_URL, INVALID), IN(options, CONNECT_OPTIONS, CORERING_ERROR_DISCONNECTED), OUT(db, NEW_DB, void *, INVALID)), NONE),
     F(set_deadline, OK, OK, NONE, NONE),
+    F(set_interrupt_check, OK, OK, NONE, NONE),
     F(open, OK, OK, POINTERS(IN(path, PATH, INVALID), IN(options, OPTIONS, OK), OUT(db, NEW_DB, void *, INVALID)), NONE),
     F_END(close, db, DB),
     F(sync, OK, CLOSED, POINTERS(HANDLE(db, DB)), NONE),

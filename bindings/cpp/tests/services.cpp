@@ -98,6 +98,8 @@ void an_unknown_compensation_parks_the_run(db &database) {
         CHECK(pass_barrier(tx, task.barrier_id, task.phase) == verdict::repeated);
         old.complete_call(task).add_to(tx);
     });
+    CHECK(saga::barriers(database, "order", 1) == std::vector<std::string>{task.barrier_id});
+    CHECK(saga::forget_barrier(database, task.barrier_id) && !saga::forget_barrier(database, task.barrier_id));
     old.abort("7");
     saga other(database, "order");
     other.step("other", nothing_to_do, [](auto &) { return permanent_failure("no"); }).work(0ms);

@@ -19,7 +19,8 @@ use self::children::Children;
 use super::calls::{Callback, Calls, Entry};
 use super::dial::{Dialed, Dialer, Target, is_transient};
 use super::groups::Common;
-use super::link::{self, Link, READ_BYTES, READ_TIMEOUT};
+use super::interrupt::is_interrupted;
+use super::link::{self, Link, READ_BYTES, READ_TIMEOUT, TICK};
 use super::{lock, random};
 use crate::engine::runtime::Clock;
 use crate::engine::runtime::host::SystemClock;
@@ -30,7 +31,6 @@ use crate::signals::without_signals;
 use crate::status::corering_status::*;
 use crate::{Error, Result};
 
-const TICK: Duration = Duration::from_millis(100);
 /// A wait ends this long before the thread's deadline, so that its outcome is known by then.
 const REPLY_MARGIN: Duration = Duration::from_millis(50);
 const ROUND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -158,7 +158,7 @@ impl Channel {
             if let Some(fallback) = fallback.filter(|_| is_busy) {
                 return fallback.connect(None).map(|()| self.learn_from(fallback));
             }
-            if Instant::now() + pause >= deadline || !(is_busy || may_own && is_transient(&error)) {
+            if Instant::now() + pause >= deadline || !(is_busy || may_own && is_transient(&error)) || is_interrupted() {
                 return Err(if is_busy { Error::disconnected(error) } else { error });
             }
             thread::sleep(pause);
@@ -203,6 +203,9 @@ impl Channel {
         wait: Duration,
         is_pipelined: bool,
     ) -> Result<(Arc<Channel>, u64)> {
+        if self.dialer.is_read_only() && request.writes() {
+            return Err(crate::engine::Error::read_only().into());
+        }
         let (now, mut bytes) = (Instant::now(), Vec::with_capacity(256));
         request.encode(&mut bytes);
         let mut wait_until = now.checked_add(wait);
@@ -302,6 +305,7 @@ impl Channel {
     pub fn wait(self: &Arc<Self>, id: u64, moved_to: &mut Option<Arc<Channel>>) -> Result<Vec<u8>> {
         let (mut state, mut is_first) = (lock(&self.state), true);
         self.flush_locked(&mut state);
+        let mut checked_sweep = state.next_sweep;
         loop {
             if let Some(result) = state.calls.finished.remove(&id) {
                 self.unlock(state);
@@ -309,6 +313,9 @@ impl Channel {
             } else if let Some(child) = state.children.moved.remove(&id) {
                 self.unlock(state);
                 return Arc::clone(moved_to.insert(child)).wait(id, moved_to);
+            } else if std::mem::replace(&mut checked_sweep, state.next_sweep) < state.next_sweep {
+                state = self.end_if_interrupted(state, id);
+                continue;
             }
             if state.link.is_ok() && state.buffer.is_some() {
                 state = self.read(state, std::mem::take(&mut is_first));
@@ -322,6 +329,16 @@ impl Channel {
             state.calls.sleepers.remove(&id);
             self.sweep(&mut state, Instant::now());
         }
+    }
+
+    fn end_if_interrupted<'a>(self: &'a Arc<Self>, state: Locked<'a>, id: u64) -> Locked<'a> {
+        self.unlock(state);
+        let (must_end, mut state, now) = (is_interrupted(), lock(&self.state), Instant::now());
+        if must_end && let Some(entry) = state.calls.open.get_mut(&id) {
+            (entry.deadline, state.next_sweep) = (Some(now), now);
+            self.sweep(&mut state, now);
+        }
+        state
     }
 
     pub fn on_ready(self: &Arc<Self>, id: u64, callback: Callback) {
@@ -491,11 +508,15 @@ impl Channel {
         }
         self.children().iter().try_for_each(Channel::close)?;
         self.notify(&Request::Close);
-        let (mut state, deadline) = (lock(&self.state), self.deadline());
+        let (mut state, began, deadline) = (lock(&self.state), Instant::now(), self.deadline());
         while state.link.is_ok() && !state.calls.open.is_empty() && Instant::now() < deadline {
             drop(self.read(state, false));
             thread::sleep(Duration::from_micros(100));
+            let must_end = began.elapsed() > TICK && is_interrupted();
             state = lock(&self.state);
+            if must_end {
+                break;
+            }
         }
         state.link = Err((deadline, Error::closed()));
         state.calls.give_up(None, |_| true, Error::closed);
@@ -506,8 +527,7 @@ impl Channel {
             // A panic there has been reported already.
             let _ = worker.join();
         }
-        lock(&self.dialer.transient_sessions).close();
-        self.dialer.owner.get().map_or(Ok(()), |owner| owner.close())
+        self.dialer.close()
     }
 }
 

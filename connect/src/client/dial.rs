@@ -15,6 +15,7 @@ use super::link::{Link, Liveness};
 use super::options::{ConnectOptions, with_port};
 use super::resolve::resolve;
 use super::{lock, random};
+use crate::engine::runtime::host::InUse;
 use crate::engine::wire::Wire;
 use crate::engine::{Messages, Options};
 use crate::protocol::{Hello, ReplyFrame, VERSION, Welcome, write_frame};
@@ -66,6 +67,8 @@ struct DialState {
     last: String,
     /// An address has led to another database.
     has_met_stranger: bool,
+    /// Keeps a shared directory from being destroyed while it has no owner.
+    in_use: Option<InUse>,
 }
 
 pub struct Dialed {
@@ -153,6 +156,10 @@ impl Dialer {
         Dialer { nodes: Arc::clone(&self.nodes), ..new }
     }
 
+    pub fn is_read_only(&self) -> bool {
+        matches!(&self.target, Target::Directory { options: Some(options), .. } if options.read_only)
+    }
+
     /// Tries each address once. `BUSY` means that a server is running, but is slow or does not lead.
     pub fn dial(&self, deadline: Instant) -> Result<Dialed> {
         let state = &mut *lock(&self.state);
@@ -193,6 +200,14 @@ impl Dialer {
             tried.push(address);
         }
         Err(failure)
+    }
+
+    /// Gives up a shared directory.
+    pub fn close(&self) -> Result<()> {
+        lock(&self.transient_sessions).close();
+        let closed = self.owner.get().map_or(Ok(()), Owner::close);
+        lock(&self.state).in_use = None;
+        closed
     }
 
     /// Tries each address that a name has.
@@ -259,7 +274,7 @@ impl Dialer {
         let words = [b"CALLS", version.as_bytes(), role].into_iter().chain(group.as_ref().map(String::as_bytes));
         let line = command(&mut link, &Vec::from_iter(words), deadline)?;
         // A refusal does not say whose it is. Every node greets a client that accepts a follower.
-        if state.has_met_stranger && line.starts_with('-') {
+        if state.has_met_stranger && line.starts_with('-') || line.starts_with("-CLUSTERDOWN") {
             let greeting = command(&mut link, &[b"CALLS", version.as_bytes(), b"ANY"], deadline)?;
             greeting.strip_prefix("+OK").map_or(Ok(()), |nodes| self.identity.check_server(nodes))?;
         }
@@ -312,7 +327,8 @@ impl Dialer {
                 // A directory that was removed meanwhile must not come back empty.
                 let is_takeover = self.first_nodes.get().is_some();
                 let create_if_missing = options.create_if_missing && !is_takeover;
-                let owner = match Owner::start(path, Options { create_if_missing, ..options.clone() }, &self.messages) {
+                let options = Options { create_if_missing, read_only: false, ..options.clone() };
+                let owner = match Owner::start(path, options, &self.messages) {
                     // A process of another user may yet take over.
                     Err(error) if is_takeover && error.errno == libc::EACCES => return Err(Error::disconnected(error)),
                     started => started?,
@@ -324,7 +340,10 @@ impl Dialer {
         }
         // At the first connection, only an owner shows that the database is complete.
         .and_then(|dialed| if known.is_some() { Ok(dialed) } else { check(path).map(|()| dialed) })
-        .inspect(|_| _ = self.first_nodes.get_or_init(Vec::new))
+        .inspect(|_| {
+            self.first_nodes.get_or_init(Vec::new);
+            state.in_use = InUse::mark(path).ok();
+        })
     }
 
     fn greet(&self, state: &mut DialState, mut link: Link, deadline: Instant) -> Result<Dialed> {

@@ -10,6 +10,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConnection;
 use socket2::Socket;
 
+use super::interrupt::is_interrupted;
 use crate::engine::wire::Wire;
 use crate::protocol::{Header, Request, write_frame};
 use crate::shared::{Directory, SocketIdentity};
@@ -18,6 +19,8 @@ use crate::{Error, Result};
 
 /// How long a read blocks.
 pub const READ_TIMEOUT: Duration = Duration::from_millis(10);
+/// How often a waiting thread looks at deadlines and interruptions.
+pub const TICK: Duration = Duration::from_millis(100);
 pub const READ_BYTES: usize = 64 << 10;
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 const OWNER_CHECK_AFTER: Duration = Duration::from_millis(100);
@@ -176,7 +179,7 @@ impl Link {
             self.check_alive(now)?;
             if self.input.len() > READ_BYTES {
                 return Err(Error::malformed());
-            } else if now >= deadline {
+            } else if now >= deadline || now > self.opened + TICK && is_interrupted() {
                 return Err(Error::new(CORERING_ERROR_BUSY, "the server did not answer in time"));
             }
         }

@@ -6,6 +6,7 @@ mod channel;
 mod dial;
 mod groups;
 mod identity;
+mod interrupt;
 mod keyspaces;
 mod link;
 mod load;
@@ -28,6 +29,7 @@ pub use self::call::{Call, Canceller};
 use self::channel::Channel;
 pub use self::channel::set_deadline;
 use self::dial::{Dialer, Target};
+pub use self::interrupt::{InterruptCheck, set_interrupt_check};
 use self::keyspaces::OpenKeyspaces;
 pub use self::load::{Load, LoadMonitor};
 pub use self::options::ConnectOptions;
@@ -85,11 +87,13 @@ impl Connection {
     }
 
     /// Opens a directory together with other processes. `options.durability` is this handle's
-    /// default; the other options apply while this process is the owner.
+    /// default, and `read_only` makes it refuse writes. The other options apply while this process is
+    /// the owner.
     pub fn open_shared(path: impl AsRef<Path>, mut options: Options) -> Result<Connection> {
-        if options.read_only || options.error_if_exists {
-            return Err(Error::invalid("a shared directory can be neither read-only nor required to be new"));
+        if options.error_if_exists {
+            return Err(Error::invalid("a shared directory cannot be required to be new"));
         }
+        options.create_if_missing &= !options.read_only;
         if options.history_bytes == 0 {
             options.history_bytes = SHARED_HISTORY_BYTES;
         }
@@ -149,7 +153,9 @@ impl Connection {
     }
 
     pub fn keyspace(&self, name: impl AsRef<[u8]>) -> Call<Keyspace> {
-        self.channel.call(&Request::Keyspace { name: name.as_ref(), op: KeyspaceOp::Open })
+        let would_write = self.channel.dialer.is_read_only() && matches!(self.find_keyspace(&name), Ok(None));
+        let op = if would_write { KeyspaceOp::Create } else { KeyspaceOp::Open };
+        self.channel.call(&Request::Keyspace { name: name.as_ref(), op })
     }
 
     pub fn create_keyspace(&self, name: impl AsRef<[u8]>) -> Call<Keyspace> {

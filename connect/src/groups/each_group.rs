@@ -37,7 +37,7 @@ impl Group {
             Query::Stats { shard } => encoded(corering_stats::of_engine(&self.leader.engine, shard)?),
             Query::Service { op } => {
                 self.await_resolves(executor).await;
-                encoded(op.prepare()?.start(client, Duration::ZERO, None).0.await?)
+                encoded(op.prepare()?.run(client).await?)
             }
             Query::Fate { id } => {
                 // This call may have overtaken the commit, which travels on another connection.
@@ -205,8 +205,8 @@ impl Group {
                 _ => {}
             }
         }
-        if let ServiceOp::Queue { op: QueueOp::List { count }, .. } | ServiceOp::Saga { op: SagaOp::List { count }, .. } =
-            op
+        if let ServiceOp::Queue { op: QueueOp::List { count }, .. }
+        | ServiceOp::Saga { op: SagaOp::List { count } | SagaOp::Barriers { count }, .. } = op
             && let Reply::Names(all) = &mut sum
         {
             all.sort();

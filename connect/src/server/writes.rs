@@ -102,7 +102,7 @@ impl Session {
                 let run = move |tx: &mut Tx<'_>| owned.run(tx).inspect(|reply| store(tx, reply));
                 return encoded(self.client.run(call.key().1, options, run).await?);
             }
-            Prepared::Direct(start) => return encoded(start(&self.client).await?),
+            read @ (Prepared::Direct(_) | Prepared::Scan(_)) => return encoded(read.run(&self.client).await?),
             Prepared::Poll(poll) => Prepared::Poll(poll.when_found(move |tx, reply| {
                 if reply.has_claims() {
                     store(tx, reply);

@@ -349,9 +349,12 @@ fn prepared_transactions_snapshots_and_permissions_span_groups() {
 
 #[test]
 fn a_handle_names_another_cluster_at_its_addresses() {
-    let mut cluster = Cluster::new(&[]);
-    let db = connect(&cluster, "", ReadLevel::Strong);
-    assert!(db.get(MAIN, b"key").unwrap().is_none());
+    let mut cluster = Cluster::new(&["--groups-per-node", "0"]);
+    // The first handle knows no groups, and the second asks for one that the other cluster lacks.
+    let ungrown = connect(&cluster, "", ReadLevel::Strong);
+    admin(&cluster, &["grow"]);
+    let grown = connect(&cluster, "", ReadLevel::Strong);
+    assert!(grown.get(MAIN, b"key").unwrap().is_none());
     for node in (0..3).rev() {
         cluster.nodes[node] = None;
         std::fs::remove_dir_all(cluster.dir(node)).unwrap();
@@ -360,5 +363,7 @@ fn a_handle_names_another_cluster_at_its_addresses() {
     let invitation = cluster.invitation("start");
     (1..3).for_each(|node| cluster.start(node, &["--join", &invitation]));
     cluster.await_voters(3);
-    assert_eq!(db.get(MAIN, b"key").unwrap_err().status, CORERING_ERROR_WRONG_STATE);
+    for db in [ungrown, grown] {
+        assert_eq!(db.get(MAIN, b"key").unwrap_err().status, CORERING_ERROR_WRONG_STATE);
+    }
 }

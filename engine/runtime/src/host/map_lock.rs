@@ -40,7 +40,7 @@ impl MapTag {
 }
 
 /// Returns the lock type that the kernel left in the request.
-fn lock_command(file: &File, command: i32, kind: i32, start: i64, len: i64) -> io::Result<i32> {
+pub(super) fn lock_command(file: &File, command: i32, kind: i32, start: i64, len: i64) -> io::Result<i32> {
     let mut lock =
         libc::flock { l_type: kind as i16, l_whence: libc::SEEK_SET as i16, l_start: start, l_len: len, l_pid: 0 };
     // SAFETY: both commands take a pointer to a `flock`, which is valid during the call.

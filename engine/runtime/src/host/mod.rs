@@ -6,6 +6,7 @@
 mod clock;
 mod file;
 mod fs;
+mod in_use;
 mod lock;
 mod map;
 mod map_lock;
@@ -23,6 +24,7 @@ use std::sync::Arc;
 
 pub use crate::glommio::{BlockingJobs, SharedThread};
 pub use clock::SystemClock;
+pub use in_use::InUse;
 pub use shard_pool::ShardPool;
 pub use sys::{allowed_processors, set_realtime_priority, set_thread_affinity};
 
