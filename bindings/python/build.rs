@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const HAND_WRITTEN: [&str; 5] = ["calls.c", "method.c", "module.c", "pinned.c", "target.c"];
+const HAND_WRITTEN: [&str; 6] = ["calls.c", "interrupt.c", "method.c", "module.c", "pinned.c", "target.c"];
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");

@@ -57,6 +57,9 @@ PyObject *crpy_call_exists(const crpy_call *call);
 PyObject *crpy_call_put(const crpy_call *call);
 PyObject *crpy_call_setitem(const crpy_call *call);
 
+/* interrupt.c */
+bool crpy_interrupt_init(void);
+
 /* method.c */
 extern PyType_Spec crpy_method_spec;
 bool crpy_method_init(void);

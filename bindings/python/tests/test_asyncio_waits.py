@@ -117,6 +117,7 @@ async def every_call(db: aio.AsyncDatabase, tmp_path: Path) -> dict[str, Callabl
         "key_session": lambda: db.key_session(b"k"),
         "lock": lambda: inside(db.lock("a")),
         "a lock of a session": lambda: inside(db.lock("b", session=session)),
+        "upgrade": lambda: inside(db.lock("c", mode="shared"), db.upgrade),
         "lock_info": lambda: db.lock_info("a"),
         "locks": db.locks,
         "next_loss": lambda: failing(corering.NoSessionError, db.next_loss(ended)),
@@ -124,6 +125,8 @@ async def every_call(db: aio.AsyncDatabase, tmp_path: Path) -> dict[str, Callabl
         "queues": db.queues,
         "saga": lambda: db.saga("s").step("a").start(),
         "sagas": db.sagas,
+        "barriers": db.barriers,
+        "forget_barrier": lambda: db.forget_barrier("b"),
         "cache": lambda: db.cache(2).get_or_load(b"k", bytes),
         "cache.clear": db.cache(5).clear,
     }

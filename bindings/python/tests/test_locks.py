@@ -565,3 +565,21 @@ def test_recipes(db: corering.Database) -> None:
             closed.release()
             passes.join(30)
             assert not passes.is_alive()
+
+
+def test_a_task_upgrades_while_the_other_holders_run(db: corering.Database) -> None:
+    async def main() -> None:
+        async with aio.AsyncDatabase(db) as adb, adb.lock("a", mode="shared") as lock:
+            async with adb.lock("a", mode="shared"):
+                with pytest.warns(RuntimeWarning, match="await db.upgrade"), pytest.raises(corering.LockTimeoutError):
+                    lock.upgrade(timeout=0.01)
+                with pytest.raises(asyncio.TimeoutError):
+                    await asyncio.wait_for(adb.upgrade(lock), 0.05)
+                shared, upgrade = lock.token, asyncio.create_task(adb.upgrade(lock))
+                await asyncio.sleep(0.05)
+                assert not upgrade.done()
+            await upgrade
+            assert lock.token > shared and [part.mode for part in await adb.lock_info("a")] == ["exclusive"]
+            await adb.put(b"k", b"", guard=lock)
+
+    asyncio.run(main())

@@ -125,7 +125,7 @@ def test_a_cancelled_receive_keeps_no_message(db: corering.Database) -> None:
                 with pytest.raises(asyncio.CancelledError):
                     await waiting
             (message,) = await jobs.receive(timeout=60)
-            assert message.attempt == 2
+            assert message.attempt == 1
             async with adb.transaction() as tx:
                 jobs.ack_in(tx, message)
             waiting = asyncio.create_task(jobs.receive())
@@ -156,10 +156,10 @@ def test_asyncio_has_the_same_methods(name: str) -> None:
 
 
 @pytest.mark.parametrize("ending", ["cancel", "close"])
-def test_a_message_that_nobody_saw_is_no_dead_letter(db: corering.Database, ending: str) -> None:
+def test_a_message_that_nobody_saw_costs_no_attempt(db: corering.Database, ending: str) -> None:
     jobs = db.queue("jobs")
     jobs.configure(max_attempts=1)
-    jobs.send_many([b"a", b"b"])
+    sent = jobs.send_many([b"a", b"b"])
 
     async def main() -> None:
         async with aio.AsyncDatabase(db) as adb:
@@ -175,4 +175,4 @@ def test_a_message_that_nobody_saw_is_no_dead_letter(db: corering.Database, endi
                 await waiting
 
     asyncio.run(main())
-    assert jobs.dead_letters() == [] and [message.body for message in jobs.receive(2, timeout=0)] == [b"a", b"b"]
+    assert jobs.dead_letters() == [] and [(got.id, got.attempt) for got in jobs.receive(2, timeout=0)] == [(one.id, 1) for one in sent]

@@ -13,6 +13,8 @@ import corering
 import pytest
 from corering import Task, aio
 
+from .backends import until
+
 
 def finish(worker: corering.Saga, id: str) -> corering.Run:
     while (stats := worker.stats()) and stats.active:
@@ -196,3 +198,32 @@ def test_a_compensation_that_has_not_run_parks_its_run(db: corering.Database) ->
     saga.start(id="1")
     assert saga.work_one() and saga.work_one() and saga.wait("1", timeout=0).state == "parked"
     asyncio.run(main())
+
+
+def test_a_task_that_nobody_saw_costs_no_attempt(db: corering.Database) -> None:
+    saga = db.saga("s").step("a", max_attempts=1)
+    saga.start(id="7")
+
+    async def main() -> None:
+        async with aio.AsyncDatabase(db) as adb:
+            waiting = asyncio.create_task(adb.saga("s").claim())
+            await asyncio.sleep(0)
+            # The loop is busy while the task is delivered.
+            until(lambda: (stats := saga.stats()) and stats.claimed == 1)
+            waiting.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await waiting
+
+    asyncio.run(main())
+    assert [(task.phase, task.attempt) for task in saga.claim(timeout=0)] == [("action", 1)]
+
+
+def test_barriers_can_be_listed_and_forgotten(db: corering.Database) -> None:
+    ids = [f"s:{number:02}" for number in range(30)]
+
+    def passes(id: str) -> bool:
+        return db.transact(lambda tx: bool(tx.barrier(id, "action")))
+
+    assert all(map(passes, ids)) and db.barriers() == ids and db.barriers(5, after=ids[9]) == ids[10:15]
+    assert [db.forget_barrier(id) for id in [*ids[1:], ids[1]]] == [True] * 29 + [False]
+    assert db.barriers() == ids[:1] and [passes(id) for id in ids[:2]] == [False, True]

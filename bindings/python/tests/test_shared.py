@@ -5,10 +5,13 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import pickle
+import shutil
 import signal
 import socket
 import subprocess
 import sys
+import time
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -126,7 +129,7 @@ def test_a_counter_under_gunicorn_is_exact(tmp_path: Path, flags: list[str]) -> 
         assert len(set(seen)) == len(seen) <= seen[-1] <= len(seen) + failed
 
 
-@pytest.mark.parametrize("change", ["link", "rename", "destroy"])
+@pytest.mark.parametrize("change", ["link", "rename", "destroy", "delete"])
 def test_a_handle_stays_with_its_database_or_fails(tmp_path: Path, change: str) -> None:
     for name in "first", "second":
         with corering.open(tmp_path / name, **SMALL) as db:
@@ -145,8 +148,15 @@ def test_a_handle_stays_with_its_database_or_fails(tmp_path: Path, change: str) 
             (tmp_path / "second").rename(tmp_path / "first")
             with pytest.raises(corering.Error, match="holds another database"):
                 db.get(b"name")
+        elif change == "destroy":
+            with pytest.raises(corering.LockedError):
+                corering.destroy(tmp_path / "first")
+            assert db[b"name"] == b"first"
+            db.close()
+            assert corering.destroy(tmp_path / "first") is not None
         else:
-            corering.destroy(tmp_path / "first")
+            shutil.rmtree(tmp_path / "first")
+            (tmp_path / "first").mkdir()
             with pytest.raises(corering.Error, match="was deleted"):
                 db.get(b"name")
 
@@ -252,3 +262,67 @@ def test_a_closing_owner_does_not_wait_for_ended_transactions(tmp_path: Path) ->
         while owner.poll() is None:
             assert db[b"k"] == b"v"
         assert float(owner.stdout.readline()) < 9, "it has waited until its limit of 10 s"
+
+
+@pytest.mark.parametrize("is_owner", [False, True])
+def test_a_read_only_handle_sees_the_writes_of_others_and_makes_none(tmp_path: Path, is_owner: bool) -> None:
+    with pytest.raises(corering.Error):
+        corering.open(tmp_path / "db", shared=True, read_only=True)
+    corering.open(tmp_path / "db", **SMALL).close()
+    with contextlib.ExitStack() as stack:
+        opened = {it: stack.enter_context(corering.open(tmp_path / "db", shared=True, read_only=it)) for it in (is_owner, not is_owner)}
+        reader, writer = opened[True], opened[False]
+        writer[b"k"] = writer.keyspace("named")[b"k"] = b"1"
+        writer.queue("q").send(b"m")
+        copy = stack.enter_context(pickle.loads(pickle.dumps(reader)))
+        assert reader[b"k"] == copy[b"k"] == reader.keyspace("named")[b"k"] == reader.transact(lambda tx: tx.get(b"k")) == b"1"
+        assert list(reader) == [b"k"] and reader.queues() == ["q"] and reader.locks() == []
+        for write in [
+            lambda: copy.put(b"k", b"2"),
+            lambda: reader.put(b"k", b"2"),
+            lambda: reader.incr(b"k"),
+            lambda: reader.update({b"k": b"2"}),
+            lambda: reader.transact(lambda tx: tx.put(b"k", b"2")),
+            lambda: reader.transact(lambda tx: tx.get_for_update(b"k")),
+            lambda: reader.delete_range(b"k"),
+            lambda: reader.load().__enter__(),
+            lambda: reader.lock("a").acquire(),
+            lambda: reader.queue("q").receive(timeout=1),
+            lambda: reader.cache(1).lookup(b"k"),
+            lambda: reader.keyspace("new", must_not_exist=True),
+            lambda: reader.drop_keyspace("named"),
+            reader.compact,
+        ]:
+            with pytest.raises(corering.ReadOnlyError):
+                write()
+        assert writer[b"k"] == b"1" and writer.keyspaces() == ["named"]
+
+
+@pytest.mark.parametrize("backend", ["shared", "server"])
+@pytest.mark.parametrize("call", ["db.get(b'k')", "db.put(b'k', b'')", "db.lock('a').acquire()", "list(db)", "open_it()"])
+def test_ctrl_c_ends_a_call_that_waits_for_a_stopped_process(tmp_path: Path, backend: str, call: str) -> None:
+    with contextlib.ExitStack() as stack:
+        if backend == "shared":
+            other = stack.enter_context(running(f"{OPEN}print(flush=True)\ninput()", tmp_path))
+            stack.callback(other.kill)
+            opening = "corering.open('db', shared=True)"
+        else:
+            server = stack.enter_context(contextlib.closing(Server(tmp_path / "server")))
+            other, opening = server.process, f"corering.connect({server.url!r})"
+        script = f"""
+import corering, os, signal, threading
+signal.signal(signal.SIGINT, signal.default_int_handler)
+open_it = lambda: {opening}
+with open_it() as db:
+    print(flush=True)
+    input()
+    threading.Timer(0.3, os.kill, [os.getpid(), signal.SIGINT]).start()
+    with corering.deadline(40):
+        {call}
+"""
+        with running(script, tmp_path) as waiting:
+            other.send_signal(signal.SIGSTOP)
+            os.waitpid(other.pid, os.WUNTRACED)
+            began = time.monotonic()
+            waiting.communicate(b"\n")
+        assert waiting.returncode == -signal.SIGINT and time.monotonic() - began < 20

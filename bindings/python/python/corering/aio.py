@@ -12,6 +12,7 @@ import contextlib
 import datetime
 import functools
 import os
+import threading
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, TypeVar, Union, overload
@@ -572,36 +573,50 @@ class AsyncDatabase(Completions):
         """Like `Database.semaphore`, for `async with`."""
         return AsyncLock(self, session, lambda session: session.semaphore(name, permits, **how))
 
+    async def upgrade(self, lock: Lock, timeout: Optional[Span] = None) -> None:
+        """Like `Lock.upgrade`, while other tasks run. A cancelled wait leaves the lock shared."""
+        hold = lock._held()
+
+        async def undo(token: int) -> None:
+            await self._clean_up(lambda: lock._undo_upgrade(hold, token))
+
+        hold.upgrading = True
+        try:
+            done = await self._wait_for_grant(hold.session, lock.name, lock._upgrade_options(timeout), undo)
+            hold.token = done.version
+        finally:
+            hold.upgrading = False
+        await self._clean_up(lambda: lock._finish_upgrade(hold, done.integer))
+
     async def _acquire(self, lock: Lock) -> None:
-        """Acquires a lock. The grant arrives as a completion."""
-        session = lock.session
-        options = lock.options()
+        async def undo(token: int) -> None:
+            lock.granted(token)
+            with contextlib.suppress(Error):
+                await self._release(lock)
 
-        def send(at: int) -> int:
-            name = lock.name
-            return int(lib.corering_queue_acquire(self._queue, session._key, name, len(name), options, at))
+        lock._loop_thread = threading.current_thread()
+        lock.granted((await self._wait_for_grant(lock.session, lock.name, lock.options(), undo)).version)
 
-        at, outcome = await self._begin(send)
+    async def _wait_for_grant(self, session: Session, name: bytes, options: Any, undo: Callable[[int], Awaitable[None]]) -> Result:
+        """If the task is cancelled but the grant comes first, `undo` gets its token."""
+
+        async def cancel() -> None:
+            await self._cancel(at)
+            if (late := await outcome).error is None:
+                await undo(late.version)
+
+        at, outcome = await self._begin(lambda at: int(lib.corering_queue_acquire(self._queue, session._key, name, len(name), options, at)))
         self._cancellable.add(at)
         try:
             done = await asyncio.shield(outcome)
         except asyncio.CancelledError:
-            await asyncio.shield(self._cancel_acquire(lock, at, outcome))
+            await asyncio.shield(cancel())
             raise
         finally:
             self._cancellable.discard(at)
         if done.error is not None:
             raise closed_error() if self._closing else done.error
-        lock.granted(done.version)
-
-    async def _cancel_acquire(self, lock: Lock, at: int, outcome: asyncio.Future[Result]) -> None:
-        """Cancels a lock wait, and releases the lock if the grant came first."""
-        await self._cancel(at)
-        done = await outcome
-        if done.error is None:
-            lock.granted(done.version)
-            with contextlib.suppress(Error):
-                await self._release(lock)
+        return done
 
     async def _release(self, lock: Lock) -> None:
         """Like `Lock.release`, for a lock of a `Session`, through the queue."""
@@ -653,6 +668,14 @@ class AsyncDatabase(Completions):
     async def sagas(self) -> list[str]:
         """Like `Database.sagas`, in another thread."""
         return await self._read(self._db.sagas)
+
+    async def barriers(self, count: int = 1000, *, after: Name = "") -> list[str]:
+        """Like `Database.barriers`, in another thread."""
+        return await self._read(lambda: self._db.barriers(count, after=after))
+
+    async def forget_barrier(self, id: Name) -> bool:
+        """Like `Database.forget_barrier`, in another thread."""
+        return await self._in_thread(lambda: self._db.forget_barrier(id))
 
     def cache(self, keyspace: KeyspaceLike, *, durability: Optional[DurabilityLike] = None) -> AsyncCache:
         """Like `Database.cache`."""

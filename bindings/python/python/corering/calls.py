@@ -17,7 +17,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Callable, Generic, NamedTuple, Optional, TypeVar, Union
 
 from ._native import ffi, lib
-from .errors import BusyError, ClosedError, Error, check, error
+from .errors import BusyError, ClosedError, Error, ProtocolError, check, error
+from .keyspaces import encode_name
 from .operations import Result, ServiceResult
 from .settings import BytesLike, DurabilityLike, Span, as_durability, milliseconds, seconds_of
 from .updates import Deferred, Updates
@@ -55,8 +56,8 @@ class Call(Generic[T]):
     decode: Callable[[Any], T]
     #: Returns the calls that give back a result which nobody will use.
     undo: Callable[[T], Sequence[Call[Any]]] = lambda _: ()
-    #: For a call that gives something back: returns the calls that complete this.
-    then: Callable[[T], Sequence[Call[Any]]] = lambda _: ()
+    #: For a call that gives something back: what to send to a server that is too old for it.
+    fallback: Sequence[Call[Any]] = ()
 
     def to_c(self, kept: list[Any]) -> Any:
         """`kept` must live as long as the result is in use."""
@@ -149,7 +150,10 @@ def give_back(db: Database, calls: Iterable[Call[Any]]) -> None:
     """Ignores errors, because a timeout has the same effect as these calls."""
     for call in calls:
         with contextlib.suppress(Error):
-            give_back(db, call.then(run(db, call)))
+            try:
+                run(db, call)
+            except ProtocolError:
+                give_back(db, call.fallback)
 
 
 async def run_async(queue: Completions, call: Call[T]) -> T:
@@ -192,20 +196,23 @@ async def give_back_async(queue: Completions, calls: Iterable[Call[Any]]) -> Non
     for call in calls:
         with contextlib.suppress(Error):
             try:
-                await give_back_async(queue, call.then(await run_async(queue, call)))
+                await run_async(queue, call)
+            except ProtocolError:
+                await give_back_async(queue, call.fallback)
             except ClosedError:
                 # The database may outlive its completion queue.
                 await queue._clean_up(functools.partial(give_back, queue._db, [call]))
 
 
-def list_names(db: Database, service: str, kind: int, field: str) -> list[str]:
-    def page(reply: Any) -> list[bytes]:
-        return [bytes_of(reply.names[at]) for at in range(reply.count)]
+def names_of(reply: Any) -> list[str]:
+    return [text_of(reply.names[at]) for at in range(reply.count)]
 
-    names = [b""]
-    while found := run(db, Call(service, {"kind": kind, field: names[-1], "count": 1000}, page)):
+
+def list_names(db: Database, service: str, kind: int, field: str) -> list[str]:
+    names = [""]
+    while found := run(db, Call(service, {"kind": kind, field: encode_name(names[-1]), "count": 1000}, names_of)):
         names += found
-    return [name.decode("utf-8", "surrogateescape") for name in names[1:]]
+    return names[1:]
 
 
 class Service:

@@ -45,7 +45,7 @@ from .prepared import PreparedTransaction, commit_prepared, list_prepared, rollb
 from .queues import MessageQueue
 from .ranges import Bounds, delete_options
 from .reading import Reader
-from .sagas import Saga, SagaOptions
+from .sagas import Saga, SagaOptions, forget_barrier, list_barriers
 from .settings import (
     RAISES,
     Buffer,
@@ -455,6 +455,14 @@ class Database(Reader):
         """The names of the sagas, in order."""
         return list_names(self, "saga", lib.CORERING_SAGA_LIST, "saga")
 
+    def barriers(self, count: int = 1000, *, after: Name = "") -> list[str]:
+        """Lists up to `count` barrier ids that follow `after`, in order."""
+        return list_barriers(self, count, after)
+
+    def forget_barrier(self, id: Name) -> bool:
+        """Deletes the state of a barrier whose run has ended, and returns whether it existed."""
+        return forget_barrier(self, id)
+
     def cache(self, keyspace: KeyspaceLike, *, durability: Optional[DurabilityLike] = None) -> Cache:
         """Returns the cache calls of a keyspace: `db.cache(db.keyspace("pages"))`."""
         return Cache(self, keyspace, durability)
@@ -847,7 +855,7 @@ def open_database(
       for writing. The object can be read in a forked child, and is pickled as its path.
     - `shared`: any number of processes, and their forked children, use the directory together. One
       of them runs the engine with its options and serves the others; when it is gone, another takes
-      over.
+      over. With `read_only`, the object only rejects writes and locks.
     - `memtable_bytes`: the size at which a shard's memtable is flushed to an SSTable.
     - `segment_bytes`: the size of each file of the write-ahead log.
     - `inbox_len`: how many requests may queue for a shard before more are rejected with
@@ -910,13 +918,13 @@ def open_database(
     db._keeps_history = history_bytes is not None
     db._is_encrypted = encryption_key is not None
     inherited = {**given, "skip_damaged_blocks": skip_damaged_blocks}
-    if read_only:
-        db._reopen = (os.path.realpath(path), {**inherited, "read_only": True})
-    elif shared:
+    if shared:
         # The copy may become the owner, so it needs all options.
         archive = None if keep_log is None else os.path.abspath(keep_log)
         same = {"durability": level, "pin_threads": pin_threads, "keep_log": archive, "compression": compression}
-        db._reopen = (os.path.realpath(path), {**inherited, **same, "shared": True, "must_exist": True})
+        db._reopen = (os.path.realpath(path), {**inherited, **same, "shared": True, "must_exist": True, "read_only": read_only})
+    elif read_only:
+        db._reopen = (os.path.realpath(path), {**inherited, "read_only": True})
     db.log_messages()
     return db
 

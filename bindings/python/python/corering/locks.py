@@ -33,6 +33,7 @@ from .looking import lock_info as lock_info
 from .looking import lock_list as lock_list
 from .looking import session_list as session_list
 from .settings import BytesLike, DurabilityLike, Span, as_bytes, as_durability, milliseconds, seconds_of, wait_ms
+from .warning import warn
 
 #: How a lock is taken: "exclusive" or "shared".
 _MODES = {"exclusive": lib.CORERING_LOCK_EXCLUSIVE, "shared": lib.CORERING_LOCK_SHARED}
@@ -274,6 +275,8 @@ class Lock:
         self._session_source = of
         self._owner = keeps
         self._timeout, self._blocking = timeout, blocking
+        #: The thread of the event loop, if a task has acquired it.
+        self._loop_thread: Optional[threading.Thread] = None
         #: In the order in which they were taken.
         self._holds: list[Hold] = []
         # Reentrant, because of signal handlers.
@@ -492,33 +495,46 @@ class Lock:
         Waits for the other holders, and keeps the shared hold meanwhile. Raises `NotHeldError` if
         the shared hold was lost: others may have held the lock since, and it is not held now.
         """
+        if self._loop_thread is threading.current_thread():
+            warn("Lock.upgrade blocks the event loop, and so the other holders; use `await db.upgrade(lock)`")
         hold = self._held()
-        session, name = hold.session, self.name
-        options = self._options_with_wait(self.wait_ms(True, timeout))
-        options.mode = lib.CORERING_LOCK_EXCLUSIVE
         grant = ffi.new("corering_grant *")
         hold.upgrading = True
         try:
-            session._request_grant(name, options, grant)
+            hold.session._request_grant(self.name, self._upgrade_options(timeout), grant)
             hold.token = int(grant.token)
         except BaseException:
             if grant.token:
-                # A signal handler raised after the grant: go back to the shared hold.
-                hold.token = int(grant.token)
-                session._release_grant(name, hold.token)
-                with contextlib.suppress(Error):
-                    self._downgrade(hold)
+                # A signal handler raised after the grant.
+                self._undo_upgrade(hold, int(grant.token))
             raise
         finally:
             hold.upgrading = False
-        # The shared hold and the grant are one hold with a count of two, so release it once. If the
-        # shared hold was lost, this releases the lock.
+        self._finish_upgrade(hold, grant.count)
+
+    def _upgrade_options(self, timeout: Optional[Span]) -> Any:
+        options = self._options_with_wait(self.wait_ms(True, timeout))
+        options.mode = lib.CORERING_LOCK_EXCLUSIVE
+        return options
+
+    def _undo_upgrade(self, hold: Hold, token: int) -> None:
+        """Goes back to the shared hold, from a grant that the caller does not learn of."""
+        hold.token = token
+        hold.session._release_grant(self.name, token)
+        with contextlib.suppress(Error):
+            self._downgrade(hold)
+
+    def _finish_upgrade(self, hold: Hold, count: int) -> None:
+        """The shared hold and the grant are one hold with a count of two, so this releases it once.
+        If the shared hold was lost, that releases the lock.
+        """
+        session, name = hold.session, self.name
         check(
             lib.corering_lock_release(
                 session._db, session._key, name, len(name), hold.token, self._options, ffi.NULL, ffi.NULL
             )
         )
-        if grant.count < 2:
+        if count < 2:
             session._keep_alive.untrack(hold)
             # Two instances, because a raised exception refers to this object through its traceback.
             hold.lost = error(lib.CORERING_ERROR_NOT_HELD, _SHARE_LOST)

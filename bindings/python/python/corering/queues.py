@@ -108,13 +108,12 @@ class _Queue(Service):
         It waits for the first one indefinitely, or returns an empty list after `timeout` seconds.
         """
         call = self._poll(lib.CORERING_MQ_RECEIVE, queue_types.messages, count, timeout, visibility)
-        call.undo = lambda found: [self._give_back(message) for message in found]
+        call.undo = lambda found: [self._release(message) for message in found]
         return call
 
-    def _give_back(self, message: Message) -> Call[bool]:
-        """A rejection counts as an attempt, and an attempt that nobody saw must not leave a dead letter."""
-        call = self._reject(message, delay=0, reason="the receive was cancelled")
-        call.then = lambda is_retried: [] if is_retried else [self._redrive([message.id])]
+    def _release(self, message: Message) -> Call[None]:
+        call = self._write(lib.CORERING_MQ_RELEASE, nothing, receipt=message.receipt)
+        call.fallback = [self._reject(message, delay=0, reason="the receive was cancelled")]
         return call
 
     def _ack(self, messages: Union[Delivery, Iterable[Delivery]]) -> Call[None]:

@@ -27,6 +27,7 @@ from .calls import (
     flag,
     give_back,
     give_back_async,
+    names_of,
     nothing,
     optional_ms,
     pause_ms,
@@ -154,7 +155,12 @@ class _Saga(Service):
         first one indefinitely, or returns an empty list after `timeout` seconds.
         """
         call = self._call(lib.CORERING_SAGA_CLAIM, saga_types.tasks, count=count, wait_ms=wait_ms(timeout), **self._level)
-        call.undo = self._interrupted
+        call.undo = lambda tasks: [self._release(task) for task in tasks]
+        return call
+
+    def _release(self, task: Task) -> Call[None]:
+        call = self._change(lib.CORERING_SAGA_RELEASE, task.id, token=task.token)
+        call.fallback = self._interrupted([task])
         return call
 
     def _complete(self, task: Task, result: Buffer = b"") -> Call[None]:
@@ -345,3 +351,11 @@ class AsyncSaga(_Saga):
                 except InvalidArgumentError as too_large:
                     await run_async(self._queue, self._failed(task, too_large, permanent=True))
         return bool(tasks)
+
+
+def list_barriers(db: Database, count: int, after: Name) -> list[str]:
+    return run(db, Call("saga", {"kind": lib.CORERING_SAGA_BARRIERS, "saga": encode_name(after), "count": count}, names_of))
+
+
+def forget_barrier(db: Database, id: Name) -> bool:
+    return run(db, Call("saga", {"kind": lib.CORERING_SAGA_FORGET, "saga": encode_name(id)}, flag))
