@@ -11,12 +11,14 @@ import threading
 import time
 import zlib
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import corering
 import pytest
 from corering import aio, recipes
 
+from .backends import until
 from .conftest import SMALL
 
 #: Renewed after a third of its length, which leaves a stalled thread three seconds.
@@ -583,3 +585,13 @@ def test_a_task_upgrades_while_the_other_holders_run(db: corering.Database) -> N
             await adb.put(b"k", b"", guard=lock)
 
     asyncio.run(main())
+
+
+def test_closing_passes_no_held_lock_to_a_waiter(tmp_path: Path) -> None:
+    with corering.open(tmp_path, **SMALL) as db, ThreadPoolExecutor(8) as pool:
+        assert db.lock("a").acquire()
+        own_sessions = [db.session().lock("a") for _ in range(4)]
+        waits = [pool.submit(lock.acquire) for lock in [*own_sessions, *[db.lock("a")] * 4]]
+        until(lambda: db.stats().lock_waiters == len(waits))
+        db.close()
+    assert [type(wait.exception()) for wait in waits] == [corering.ClosedError] * len(waits)

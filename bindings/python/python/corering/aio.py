@@ -616,6 +616,9 @@ class AsyncDatabase(Completions):
             self._cancellable.discard(at)
         if done.error is not None:
             raise closed_error() if self._closing else done.error
+        if self._db._home.is_closing:
+            await undo(done.version)
+            raise closed_error()
         return done
 
     async def _release(self, lock: Lock) -> None:

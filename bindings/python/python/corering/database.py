@@ -762,6 +762,7 @@ class Database(Reader):
         """Makes all acknowledged writes durable and stops the threads. A second close does nothing.
         """
         if self._open:
+            self._home.is_closing = True
             self._session_pool.close()
             self._open = False
             try:

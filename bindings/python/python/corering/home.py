@@ -38,6 +38,8 @@ class Home:
     def __init__(self, db: Any, path: str) -> None:
         self.db = db
         self.messages = Messages(db, path)
+        #: Closing ends the threads' sessions, whose locks must not pass to a waiter of this database.
+        self.is_closing = False
         self.reset()
 
     def reset(self) -> None:

@@ -156,12 +156,18 @@ class Session:
         """Acquires a lock. `grant` has a token if it was granted, even if a signal handler raised
         afterwards.
         """
-        if options.wait_ms == 0 or not self._home.must_poll():
-            check(lib.corering_lock_acquire(self._db, self._key, name, len(name), options, grant))
-            return
-        self._home.wait_for_lock(
-            lambda queue: int(lib.corering_queue_acquire(queue, self._key, name, len(name), options, 0)), grant
-        )
+        try:
+            if options.wait_ms == 0 or not self._home.must_poll():
+                check(lib.corering_lock_acquire(self._db, self._key, name, len(name), options, grant))
+            else:
+                self._home.wait_for_lock(
+                    lambda queue: int(lib.corering_queue_acquire(queue, self._key, name, len(name), options, 0)), grant
+                )
+        except NoSessionError:
+            if not self._home.is_closing:
+                raise
+        if self._home.is_closing:
+            raise error(lib.CORERING_ERROR_CLOSED, "the database is closed")
 
     def _release_grant(self, name: bytes, token: int) -> None:
         """Releases a grant that was never reported to the caller."""
