@@ -11,6 +11,7 @@ use corering_resp::Value;
 
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, Server, SetOnDrop, corering, until};
+use crate::group_operations::await_status;
 
 /// Returns `len` incompressible bytes.
 fn value(n: usize, len: usize) -> Vec<u8> {
@@ -134,15 +135,14 @@ fn writes_go_on_beside_the_full_disk_of_the_leader() {
     let (other_program, space) = (disk.path().join("other"), rustix::fs::statvfs(disk.path()).unwrap());
     std::fs::write(&other_program, value(0, (space.f_bavail * space.f_frsize) as usize - (8 << 20))).unwrap();
     (0..60).for_each(|n| until("the write is accepted", || !set(&cluster, n, LEN).is_error()));
-    let status = cluster.run(&["cluster"]).unwrap();
-    assert!(status.contains("two voters") && status.contains("the disk of node 0 is full"), "{status}");
+    ["two voters", "the disk of node 0 is full"].iter().for_each(|text| await_status(&cluster, text));
     assert!(cluster.nodes.iter_mut().flatten().all(Server::is_running), "{}", cluster.logs());
 
     // Node 0 cannot store the entry that adds the new node.
     cluster.add_spare();
     transfer_leadership(&cluster, NODES);
     until("the full node finds the leader", || !Client::connect(cluster.port(0)).cmd("GET key:0").is_error());
-    until("its disk is named", || cluster.run(&["cluster"]).unwrap().contains("the disk of node 0 is full"));
+    await_status(&cluster, "the disk of node 0 is full");
     for order in ["drain", "resume"] {
         cluster.run(&["cluster", order, "0"]).unwrap();
     }
