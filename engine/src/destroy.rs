@@ -47,11 +47,7 @@ pub fn destroy(dir: &Path) -> Result<DestroyReport> {
         return Err(Error::invalid("the path is empty"));
     }
     match Machine::new(dir, false) {
-        // The owner of a shared directory has ended, and no other process has taken over yet.
-        Ok(host) if InUse::is_marked(dir) && host.fs().lock_shared(Path::new(LOCK_FILE)).is_ok() => {
-            Err(Error::Locked { path: host.fs().root(), holder_pid: None })
-        }
-        Ok(host) => destroy_on(&host),
+        Ok(host) => destroy_unless(&host, || InUse::is_marked(dir)),
         Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(DestroyReport::default()),
         Err(error) => Err(error),
     }
@@ -59,6 +55,12 @@ pub fn destroy(dir: &Path) -> Result<DestroyReport> {
 
 /// Like [`destroy`], for the database of a host, real or simulated.
 pub fn destroy_on(host: &dyn Host) -> Result<DestroyReport> {
+    destroy_unless(host, || false)
+}
+
+/// A shared directory has no owner between two of them. `is_shared` runs under the lock, and a
+/// process marks the directory before it looks for the owner, so no handle is missed.
+fn destroy_unless(host: &dyn Host, is_shared: impl FnOnce() -> bool) -> Result<DestroyReport> {
     let mut remover = Remover { fs: host.fs(), report: DestroyReport::default() };
     // Check before locking, which creates a file.
     if !remover.has_database()? {
@@ -68,6 +70,9 @@ pub fn destroy_on(host: &dyn Host) -> Result<DestroyReport> {
         LockError::Held { pid } => Error::Locked { path: remover.fs.root(), holder_pid: pid },
         LockError::Io(error) => remover.error("lock", LOCK_FILE)(error),
     })?;
+    if is_shared() {
+        return Err(Error::Locked { path: remover.fs.root(), holder_pid: None });
+    }
     if remover.has_database()? {
         remover.report.existed = true;
         remover.mark()?;

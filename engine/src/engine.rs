@@ -5,6 +5,7 @@
 //! write is durable.
 //! Does not: open shards (`open/`).
 
+use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -59,6 +60,8 @@ struct EngineInner {
     pid: u32,
     /// Set if the database is read-only.
     fork_template: OnceLock<ForkTemplate>,
+    /// Keeps writers out of the directory of a read-only database, until the close.
+    reader_lock: Mutex<Option<Box<dyn Any + Send + Sync>>>,
     log: LogScope,
 }
 
@@ -76,9 +79,9 @@ impl Engine {
     /// - [`Error::Unsupported`], [`Error::Io`]: the operating system refused an operation.
     pub fn open(path: impl AsRef<Path>, options: Options) -> Result<Engine> {
         let path = path.as_ref();
+        let reader_lock = options.read_only.then(|| check::lock(&Machine::new(path, false)?.fs())).transpose()?;
         let host: Arc<dyn Host> = Arc::new(if options.read_only {
-            let original = Machine::new(path, false)?;
-            Machine::with_scratch_copy(path, &is_table, check::lock(&original.fs())?)?
+            Machine::with_scratch_copy(path, &is_table)?
         } else {
             Machine::new(path, options.create_if_missing)?
         });
@@ -88,6 +91,7 @@ impl Engine {
             let cache_bytes = options.fitted(shards, host.memory()).block_cache_bytes(shards);
             let template = ForkTemplate::prepare(&engine.inner.client, host.clock(), cache_bytes)?;
             engine.inner.fork_template.get_or_init(|| template);
+            *engine.inner.reader_lock.lock() = reader_lock;
         }
         Ok(engine)
     }
@@ -162,6 +166,7 @@ impl Engine {
             backups: Backups::new(),
             pid: std::process::id(),
             fork_template: OnceLock::new(),
+            reader_lock: Mutex::default(),
             log: LogScope::current(),
         };
         Engine { inner: Arc::new(inner) }
@@ -326,6 +331,7 @@ impl Engine {
                 None => Ok(()),
             };
             backups.join();
+            self.inner.reader_lock.lock().take();
             closed
         })
     }
@@ -338,6 +344,7 @@ impl Engine {
             None => Ok(()),
         };
         backups.ended().await;
+        self.inner.reader_lock.lock().take();
         closed
     }
 }

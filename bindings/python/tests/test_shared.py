@@ -269,6 +269,8 @@ def test_a_read_only_handle_sees_the_writes_of_others_and_makes_none(tmp_path: P
     with pytest.raises(corering.Error):
         corering.open(tmp_path / "db", shared=True, read_only=True)
     corering.open(tmp_path / "db", **SMALL).close()
+    with pytest.raises(corering.InvalidArgumentError, match="shards"):
+        corering.open(tmp_path / "db", shared=True, read_only=True, shards=3)
     with contextlib.ExitStack() as stack:
         opened = {it: stack.enter_context(corering.open(tmp_path / "db", shared=True, read_only=it)) for it in (is_owner, not is_owner)}
         reader, writer = opened[True], opened[False]
@@ -298,9 +300,21 @@ def test_a_read_only_handle_sees_the_writes_of_others_and_makes_none(tmp_path: P
         assert writer[b"k"] == b"1" and writer.keyspaces() == ["named"]
 
 
+#: Each stops the other process with `stop()`, which sends SIGINT a moment later.
+INTERRUPTED = [
+    "stop(); db.put(b'k', b'')",
+    "stop(); list(db)",
+    "stop(); open_it()",
+    "stop(); db.queue('q').receive()",
+    "with db.lock('a'): stop()",
+    "with db.lock('a'): stop(); db.lock('b').acquire()",
+    "with db.session(), db.lock('a'), db.transaction() as tx: tx.get_for_update(b'k'); stop(); tx.get(b'l')",
+    "with db.load() as load: stop(); load.put(b'k', b'')",
+]
+
+
 @pytest.mark.parametrize("backend", ["shared", "server"])
-@pytest.mark.parametrize("call", ["db.get(b'k')", "db.put(b'k', b'')", "db.lock('a').acquire()", "list(db)", "open_it()"])
-def test_ctrl_c_ends_a_call_that_waits_for_a_stopped_process(tmp_path: Path, backend: str, call: str) -> None:
+def test_ctrl_c_ends_a_program_that_waits_for_a_stopped_process(tmp_path: Path, backend: str) -> None:
     with contextlib.ExitStack() as stack:
         if backend == "shared":
             other = stack.enter_context(running(f"{OPEN}print(flush=True)\ninput()", tmp_path))
@@ -309,20 +323,24 @@ def test_ctrl_c_ends_a_call_that_waits_for_a_stopped_process(tmp_path: Path, bac
         else:
             server = stack.enter_context(contextlib.closing(Server(tmp_path / "server")))
             other, opening = server.process, f"corering.connect({server.url!r})"
-        script = f"""
+        start = f"""
 import corering, os, signal, threading
 signal.signal(signal.SIGINT, signal.default_int_handler)
 open_it = lambda: {opening}
-with open_it() as db:
+def stop():
     print(flush=True)
     input()
     threading.Timer(0.3, os.kill, [os.getpid(), signal.SIGINT]).start()
-    with corering.deadline(40):
-        {call}
+with open_it() as db:
 """
-        with running(script, tmp_path) as waiting:
-            other.send_signal(signal.SIGSTOP)
-            os.waitpid(other.pid, os.WUNTRACED)
-            began = time.monotonic()
-            waiting.communicate(b"\n")
-        assert waiting.returncode == -signal.SIGINT and time.monotonic() - began < 20
+        scripts = [f"{start}    {line}".replace("'a'", f"'a{number}'") for number, line in enumerate(INTERRUPTED)]
+        waiting = [stack.enter_context(running(script, tmp_path)) for script in scripts]
+        other.send_signal(signal.SIGSTOP)
+        os.waitpid(other.pid, os.WUNTRACED)
+        for process in waiting:
+            assert process.stdin is not None
+            stack.callback(process.kill)
+            os.write(process.stdin.fileno(), b"\n")
+        # The calls would time out after 30 s.
+        deadline = time.monotonic() + 25
+        assert [process.wait(deadline - time.monotonic()) for process in waiting] == [-signal.SIGINT] * len(waiting)

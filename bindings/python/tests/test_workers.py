@@ -131,3 +131,18 @@ def test_a_shared_database_is_pickled_with_its_options(tmp_path: Path) -> None:
     corering.destroy(tmp_path / "db")
     with pytest.raises(corering.Error):
         pickle.loads(pickled)
+
+
+def test_a_read_only_database_changes_none_of_its_own_records_and_unlocks_at_its_close(tmp_path: Path) -> None:
+    with corering.open(tmp_path, **SMALL) as db:
+        db[b"k"] = b"v"
+        session = db.session(ttl=3600).detach()
+    with corering.open(tmp_path, read_only=True) as db:
+        kept = db.snapshot(), db.scan(), db.transaction()
+        with pytest.raises(corering.ReadOnlyError):
+            kept[2].barrier("b", "action")
+        with pytest.raises(corering.ReadOnlyError):
+            db.kill_session(session.id)
+        view = db.get_buffer(b"k")
+    with corering.open(tmp_path) as db:
+        assert view == db[b"k"]

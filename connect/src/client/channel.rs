@@ -288,9 +288,9 @@ impl Channel {
     }
 
     /// Ends a call's wait as if it had timed out. Like any call that does not wait, it then has the
-    /// connection's timeout.
+    /// connection's timeout, or the thread's deadline.
     pub fn cancel(self: &Arc<Self>, id: u64) {
-        let limit = Instant::now() + self.dialer.options.timeout;
+        let limit = self.deadline().max(Instant::now() + REPLY_MARGIN);
         let is_open = lock(&self.state).calls.open.get_mut(&id).map(|entry| {
             entry.wait_until = Some(entry.started);
             entry.deadline = Some(entry.deadline.map_or(limit, |deadline| deadline.min(limit)));

@@ -306,6 +306,7 @@ impl Dialer {
         known.map_or(Ok(()), check)?;
         let mut connect = || {
             let dir = Directory::open(path)?;
+            state.in_use = state.in_use.take().or_else(|| InUse::mark(path).ok());
             if dir.is_free() {
                 return Err(Error::disconnected(format_args!("no process serves {}", path.display())));
             }
@@ -340,10 +341,7 @@ impl Dialer {
         }
         // At the first connection, only an owner shows that the database is complete.
         .and_then(|dialed| if known.is_some() { Ok(dialed) } else { check(path).map(|()| dialed) })
-        .inspect(|_| {
-            self.first_nodes.get_or_init(Vec::new);
-            state.in_use = InUse::mark(path).ok();
-        })
+        .inspect(|_| _ = self.first_nodes.get_or_init(Vec::new))
     }
 
     fn greet(&self, state: &mut DialState, mut link: Link, deadline: Instant) -> Result<Dialed> {

@@ -93,6 +93,9 @@ impl Connection {
         if options.error_if_exists {
             return Err(Error::invalid("a shared directory cannot be required to be new"));
         }
+        if options.read_only && options.shards.is_some() {
+            return Err(Error::invalid("read_only cannot be combined with shards"));
+        }
         options.create_if_missing &= !options.read_only;
         if options.history_bytes == 0 {
             options.history_bytes = SHARED_HISTORY_BYTES;

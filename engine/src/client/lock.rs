@@ -186,7 +186,7 @@ impl Client {
     /// Like [`Client::end_session`], but without the session's secret. The caller is responsible
     /// for authorization.
     pub fn kill_session(&self, id: SessionId) -> Pending<()> {
-        if let Err(error) = self.check_open() {
+        if let Err(error) = self.check_open().and(self.shared.check_writable()) {
             return Pending::ready(Err(error));
         }
         if !self.shared.sessions.mark_ended(id) {

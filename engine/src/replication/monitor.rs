@@ -5,6 +5,7 @@
 //! Leaves to `space.rs`, `full_disk.rs` and `repair.rs`: what the leader does with them.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -58,6 +59,8 @@ struct OwnHealth {
     /// the replica has applied any.
     applied: Option<(LogIndex, u64)>,
     is_damaged: bool,
+    /// The table in which damage was found last.
+    damaged_table: Option<PathBuf>,
     rebuild: Option<ReplicaId>,
 }
 
@@ -188,7 +191,7 @@ impl HealthMonitor {
     }
 
     fn own_report(&self, status: &RaftStatus) -> (HealthReport, SpaceBudget) {
-        let OwnHealth { applied, is_damaged, rebuild } = *self.own.lock();
+        let OwnHealth { applied, is_damaged, rebuild, .. } = *self.own.lock();
         let (applied, unflushed) = applied.unwrap_or((status.commit_index, 0));
         let space = self.space(unflushed);
         let rebuild = rebuild.filter(|_| status.leader == Some(status.id));
@@ -216,14 +219,24 @@ impl HealthMonitor {
     }
 
     pub(super) fn note_damage(&self, error: &Error) {
-        if !std::mem::replace(&mut self.own.lock().is_damaged, true) {
+        let mut own = self.own.lock();
+        own.damaged_table = match error {
+            Error::Corrupt { path, .. } if path.extension().is_some_and(|end| end == "table") => Some(path.clone()),
+            _ => None,
+        };
+        if !std::mem::replace(&mut own.is_damaged, true) {
             tracing::error!(%error, "this replica has a damaged table; it will be rebuilt from a snapshot once a healthy leader allows it");
         }
     }
 
+    pub(super) fn damaged_table(&self) -> Option<PathBuf> {
+        self.own.lock().damaged_table.clone()
+    }
+
     /// The keys of the damaged blocks were written or deleted again, and compacted.
     pub(super) fn forget_damage(&self) {
-        self.own.lock().is_damaged = false;
+        let mut own = self.own.lock();
+        (own.is_damaged, own.damaged_table) = (false, None);
         tracing::info!("this replica no longer has a damaged table");
     }
 

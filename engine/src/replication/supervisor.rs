@@ -60,7 +60,6 @@ impl Supervisor {
 
     /// Runs until this replica loses leadership.
     pub(super) async fn run(mut self) {
-        let mut was_damaged = false;
         for tick in 0u64.. {
             self.context.executor.sleep(self.monitor.until_tick()).await;
             let status = self.context.group.status();
@@ -70,12 +69,12 @@ impl Supervisor {
             let is_slow_tick = tick.is_multiple_of(SLOW_TICKS);
             self.free_own_disk(is_slow_tick);
             self.limit_writes(&status);
-            if is_slow_tick {
-                let is_damaged = self.context.report_damage();
-                // Damage from before this term is only hidden, since the tables were reopened.
-                if std::mem::replace(&mut was_damaged, is_damaged) && !is_damaged {
-                    self.monitor.forget_damage();
-                }
+            // An open forgets the damage of a table, so only the table's removal shows that it has ended.
+            if is_slow_tick
+                && !self.context.report_damage()
+                && self.monitor.damaged_table().is_some_and(|path| !self.context.entries.has_table(&path))
+            {
+                self.monitor.forget_damage();
             }
             self.repair(&status);
             self.recent = status.commit_index;

@@ -140,6 +140,7 @@ impl Transaction {
     /// Fails with [`Refusal::WrongState`] for sequences that no coordinator produces: a confirm
     /// without its action, or both a confirm and a compensation.
     pub fn barrier(&mut self, barrier: &Barrier) -> Result<Verdict> {
+        self.check_database_writable()?;
         let state = self.get(BARRIERS, &barrier.id)?;
         let verdict = barrier.decide(state.as_ref().map(|state| &state.bytes[..]))?;
         if let Some((state, expiry)) = barrier.next_state(verdict, self.wall_ms()) {

@@ -227,6 +227,10 @@ impl Proposer {
         self.damage.get().cloned().or_else(|| self.shards().find_map(of_shard))
     }
 
+    pub(crate) fn has_table(&self, path: &std::path::Path) -> bool {
+        self.shards().any(|(_, shard)| shard.with_core(|core| core.tables().tables().any(|table| table.path() == path)))
+    }
+
     /// Steps down after the loss of leadership. Waiting writers get an error saying that the
     /// outcome of their commit is unknown.
     pub fn step_down(&self, cause: &str) {

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Callable, Generic, NamedTuple, Optional, TypeVar, Union
 
 from ._native import ffi, lib
+from .deadlines import cleans_up
 from .errors import BusyError, ClosedError, Error, ProtocolError, check, error
 from .keyspaces import encode_name
 from .operations import Result, ServiceResult
@@ -146,6 +147,7 @@ def _run_interruptibly(db: Database, call: Call[T]) -> T:
     return call.finish(db._home._take_result(queue))
 
 
+@cleans_up
 def give_back(db: Database, calls: Iterable[Call[Any]]) -> None:
     """Ignores errors, because a timeout has the same effect as these calls."""
     for call in calls:

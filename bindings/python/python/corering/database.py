@@ -18,6 +18,7 @@ from .batch import Batch as Batch
 from .caching import Cache
 from .calls import Name, list_names
 from .compiled import compiled, new_target
+from .deadlines import cleans_up
 from .encryption import key_arguments
 from .errors import check, error
 from .holding import Parties
@@ -758,6 +759,7 @@ class Database(Reader):
     def closed(self) -> bool:
         return not self._open
 
+    @cleans_up
     def close(self) -> None:
         """Makes all acknowledged writes durable and stops the threads. A second close does nothing.
         """

@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
+import sys
 import threading
 import time
 from collections.abc import Iterator
+from typing import Any, Callable, TypeVar, cast
 
 from ._native import lib
-from .errors import check
+from .errors import DisconnectedError, OutcomeUnknownError, check
 from .settings import Span, seconds_of
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+#: How long each step of a clean-up waits for the server after Ctrl-C.
+_CLEAN_UP_SECONDS = 1
 
 
 class _Deadline(threading.local):
@@ -40,3 +48,20 @@ def deadline(within: Span) -> Iterator[None]:
 
 def has_deadline() -> bool:
     return _deadline.at != math.inf
+
+
+def cleans_up(function: F) -> F:
+    """Decorates a function that releases something. During a `KeyboardInterrupt`, a silent server
+    neither holds it up nor replaces that exception. The release then ends in the background, or by
+    a timeout at the server.
+    """
+
+    @functools.wraps(function)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        if not isinstance(sys.exc_info()[1], KeyboardInterrupt):
+            return function(*args, **kwargs)
+        with deadline(_CLEAN_UP_SECONDS), contextlib.suppress(DisconnectedError, OutcomeUnknownError):
+            return function(*args, **kwargs)
+        return None
+
+    return cast(F, run)

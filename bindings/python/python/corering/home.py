@@ -15,6 +15,7 @@ import weakref
 from typing import Any, Callable, Optional
 
 from ._native import ffi, lib
+from .deadlines import cleans_up
 from .errors import Error, check
 from .keeping import KeepAliveThread
 from .messages import Messages
@@ -136,6 +137,7 @@ class _Queue:
                 return bool(self.count[0])
         return True
 
+    @cleans_up
     def cancel(self) -> None:
         """Cancels a lock or service wait and reaps its completion, if anything was submitted."""
         while lib.corering_queue_cancel(self.raw, _TAG) == lib.CORERING_ERROR_BUSY:

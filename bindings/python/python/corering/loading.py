@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, Optional
 
 from ._native import ffi, lib
+from .deadlines import cleans_up
 from .errors import Error, check, error
 from .settings import (
     Buffer,
@@ -208,6 +209,7 @@ class LoadBase:
         self.version = int(version[0])
         return self.version
 
+    @cleans_up
     def _close(self) -> None:
         if self._final is None:
             self._ended = self._ended or (lib.CORERING_ERROR_CLOSED, "the load is closed")

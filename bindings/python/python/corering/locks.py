@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Optional, Union
 
 from ._native import ffi, lib
-from .deadlines import has_deadline
+from .deadlines import cleans_up, has_deadline
 from .errors import (
     ClosedError,
     Error,
@@ -169,6 +169,7 @@ class Session:
         if self._home.is_closing:
             raise error(lib.CORERING_ERROR_CLOSED, "the database is closed")
 
+    @cleans_up
     def _release_grant(self, name: bytes, token: int) -> None:
         """Releases a grant that was never reported to the caller."""
         lib.corering_lock_release(self._db, self._key, name, len(name), token, ffi.NULL, ffi.NULL, ffi.NULL)
@@ -224,6 +225,7 @@ class Session:
         self._stop()
         return key
 
+    @cleans_up
     def close(self) -> None:
         """Ends the session, with all its holds and waits. A second close does nothing."""
         if not self._closed and not self.is_inherited:
@@ -436,6 +438,7 @@ class Lock:
             self._end_use(session)
             raise
 
+    @cleans_up
     def release(self) -> bool:
         """Releases the lock, with the durability that it was acquired with. Any thread may release
         it.
@@ -523,6 +526,7 @@ class Lock:
         options.mode = lib.CORERING_LOCK_EXCLUSIVE
         return options
 
+    @cleans_up
     def _undo_upgrade(self, hold: Hold, token: int) -> None:
         """Goes back to the shared hold, from a grant that the caller does not learn of."""
         hold.token = token

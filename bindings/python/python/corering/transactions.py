@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, TypeVar, Uni
 
 from ._native import ffi, lib
 from .calls import Name, optional_ms
+from .deadlines import cleans_up
 from .errors import ConflictError, Error, TransactionTooOldError, check
 from .home import Home
 from .keyspaces import encode_name
@@ -314,10 +315,14 @@ class TransactionBase(Updates):
         """Rolls back at the end of a block, if the transaction is still open."""
         if self._open:
             self._open = False
-            with contextlib.suppress(Error):
-                check(lib.corering_tx_rollback(self._tx))
+            self._roll_back_quietly()
         # A finished transaction does not keep the database open.
         self._owner = None
+
+    @cleans_up
+    def _roll_back_quietly(self) -> None:
+        with contextlib.suppress(Error):
+            check(lib.corering_tx_rollback(self._tx))
 
 
 class Savepoint:

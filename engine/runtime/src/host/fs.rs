@@ -51,7 +51,7 @@ pub struct HostFs {
     map_tag: MapTag,
     /// Set if this is a scratch copy of a database that must not change. Some of its files are
     /// symlinks to the original.
-    scratch: Option<(ScratchDir, Box<dyn Any + Send + Sync>)>,
+    scratch: Option<ScratchDir>,
 }
 
 impl HostFs {
@@ -73,9 +73,9 @@ impl HostFs {
     }
 
     /// Opens a scratch directory created for reading the database at `display_path`.
-    pub fn scratch(display_path: &Path, scratch: ScratchDir, guard: Box<dyn Any + Send + Sync>) -> io::Result<HostFs> {
+    pub fn scratch(display_path: &Path, scratch: ScratchDir) -> io::Result<HostFs> {
         let fs = HostFs::new(scratch.path())?;
-        Ok(HostFs { display_path: display_path.to_path_buf(), scratch: Some((scratch, guard)), ..fs })
+        Ok(HostFs { display_path: display_path.to_path_buf(), scratch: Some(scratch), ..fs })
     }
 
     /// Behaves as on a file system without direct I/O.

@@ -16,7 +16,6 @@ mod scratch;
 mod shard_pool;
 pub(crate) mod sys;
 
-use std::any::Any;
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
@@ -77,15 +76,11 @@ impl Machine {
 
     /// Creates a host for an engine that must not modify `root`. Writes go to a temporary
     /// directory, which is removed with the host. Files that match `is_read_only` are not copied
-    /// there and cannot be written. `guard` is held for as long.
-    pub fn with_scratch_copy(
-        root: &Path,
-        is_read_only: &dyn Fn(&Path) -> bool,
-        guard: Box<dyn Any + Send + Sync>,
-    ) -> Result<Machine> {
+    /// there and cannot be written.
+    pub fn with_scratch_copy(root: &Path, is_read_only: &dyn Fn(&Path) -> bool) -> Result<Machine> {
         let scratch = scratch::ScratchDir::copy_from(root, is_read_only)?;
         let disk = DiskProfile::probe(scratch.path());
-        let fs = fs::HostFs::scratch(root, scratch, guard).map_err(|e| Error::io("open", root, e))?;
+        let fs = fs::HostFs::scratch(root, scratch).map_err(|e| Error::io("open", root, e))?;
         Ok(Machine {
             clock: Arc::new(clock::SystemClock),
             disk,

@@ -112,6 +112,11 @@ impl Transaction {
         Ok(())
     }
 
+    /// For writes to the engine's own keyspaces, which the commit does not refuse.
+    pub(crate) fn check_database_writable(&self) -> Result<()> {
+        self.client.shared.check_writable()
+    }
+
     pub(super) fn check_writable(&mut self) -> Result<()> {
         self.check()?;
         if self.options.read_only { Err(Error::Tx(TxError::ReadOnly)) } else { Ok(()) }
