@@ -41,8 +41,8 @@ pub async fn run<F: Future<Output = ()>>(
     databases(keyspace).try_for_each(|database| ctx.client().revoke_refills(Keyspace(database)))?;
     let client = &ctx.client().failing_at_damaged_blocks();
     match (Sweep { client, databases: databases(keyspace), options, yield_now }).run().await {
-        // Only a range delete reaches the keys of a damaged block.
-        Err(Error::Corrupt { .. }) => {
+        // Only a range delete reaches the keys of a damaged block, and is sure to fit on a full disk.
+        Err(Error::Corrupt { .. } | Error::NoSpace { .. }) => {
             let delete = move |tx: &mut Tx<'_>| {
                 databases(keyspace).try_for_each(|database| tx.delete_range(ScanRange::all(Keyspace(database))))
             };

@@ -216,6 +216,8 @@ fn a_full_disk_takes_writes_again_once_its_keys_are_deleted() {
     let value = noise.collect::<String>().repeat(2);
     let mut fitted = Vec::new();
     for round in 0..2 {
+        // More than a FLUSHALL deletes in one batch.
+        client.call(&Vec::from_iter(["MSET".to_owned()].into_iter().chain((0..4000).map(|n| n.to_string()))));
         let (mut count, mut last_success) = (0, Instant::now());
         // Compaction may still be freeing space.
         let refused = loop {
@@ -228,7 +230,11 @@ fn a_full_disk_takes_writes_again_once_its_keys_are_deleted() {
             }
         };
         assert!(refused.starts_with("MISCONF no space left"), "{refused}; {}", server.diagnostics());
-        for n in 0..count {
+        if round == 1 {
+            client.ok("FLUSHALL");
+            assert_eq!(client.integer("DBSIZE"), 0);
+        }
+        for n in (0..count).filter(|_| round == 0) {
             assert_eq!(
                 client.integer(&format!("DEL {round}:{n}")),
                 1,
