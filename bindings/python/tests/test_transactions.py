@@ -483,3 +483,11 @@ def test_an_attempt_that_loses_its_key_after_its_timeout_is_not_retried(db: core
     with pytest.raises(corering.TransactionTooOldError):
         asyncio.run(main())
     assert b"k" not in db
+
+
+def test_a_timeout_ends_the_wait_for_a_key_lock(db: corering.Database) -> None:
+    with db.transaction(timeout=600) as holder:
+        holder.get_for_update(b"k")
+        with pytest.raises(corering.TransactionTooOldError), db.transaction(timeout=0.2) as waiter:
+            waiter.get_for_update(b"k")
+        holder.put(b"k", b"v")

@@ -164,18 +164,29 @@ impl KeyLocks {
         self.grant_next(key)
     }
 
-    /// The earliest deadline of a holder that has waiters.
+    /// The earliest deadline of a waiter, or of a holder that has waiters.
     pub fn next_due_ms(&self) -> Option<u64> {
         let awaited = self.held.values().filter(|held| !held.waiting.is_empty());
-        awaited.map(|held| held.holder.deadline_ms).min()
+        let all = awaited.flat_map(|held| held.waiting.values().map(|(txn, _)| txn).chain([&held.holder]));
+        all.map(|txn| txn.deadline_ms).min()
     }
 
-    /// Passes the locks of holders past their deadline to their waiters.
+    /// Passes the locks of holders past their deadline to their waiters. A waiter past its own is
+    /// wounded and then answered, so that its next operation reports the timeout.
     pub fn expire(&mut self, now_ms: u64) -> Vec<KeyGrant> {
+        let mut answered = Vec::new();
+        for (key, held) in &mut self.held {
+            let overdue =
+                held.waiting.iter().filter(|(_, (txn, _))| txn.deadline_ms <= now_ms).map(|(number, _)| *number);
+            for (txn, reply) in Vec::from_iter(overdue).iter().filter_map(|number| held.waiting.remove(number)) {
+                txn.wound(key);
+                answered.push(KeyGrant { key: key.clone(), reply });
+            }
+        }
         let is_over = |held: &KeyLock| held.holder.deadline_ms <= now_ms || held.holder.has_ended();
         let is_due = |held: &KeyLock| is_over(held) && !held.waiting.is_empty();
         let due: Vec<Key> = self.held.iter().filter(|(_, held)| is_due(held)).map(|(key, _)| key.clone()).collect();
-        due.iter().flat_map(|key| self.preempt(key)).collect()
+        answered.into_iter().chain(due.iter().flat_map(|key| self.preempt(key))).collect()
     }
 
     fn insert(&mut self, key: Key, txn: &Arc<TxStatus>) {
@@ -321,6 +332,19 @@ mod tests {
         assert!(locks.expire(999).is_empty());
         locks.expire(1000).into_iter().for_each(|granted| granted.reply.complete(Ok(())));
         assert!(waits.is_ready() && old.is_wounded() && !young.is_wounded());
+    }
+
+    #[test]
+    fn a_waiter_waits_only_until_its_own_deadline() {
+        let (mut locks, [old, ..]) = (KeyLocks::default(), transactions());
+        let impatient = TxStatus::new(TxNumber(9), 10, BTreeSet::new());
+        assert!(acquire(&mut locks, b"k", &old).is_ready());
+        let waits = acquire(&mut locks, b"k", &impatient);
+        assert!(locks.next_due_ms() == Some(10) && locks.expire(9).is_empty());
+        locks.expire(10).into_iter().for_each(|granted| granted.reply.complete(Ok(())));
+        assert!(waits.is_ready() && impatient.is_wounded() && locks.next_due_ms().is_none());
+        end(&mut locks, &impatient);
+        assert!(locks.is_held_by_other(KS, b"k", impatient.number) && !old.is_wounded());
     }
 
     #[test]
