@@ -2,6 +2,7 @@
 //! delivery of each element.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use corering_resp::Value;
@@ -257,6 +258,7 @@ fn a_moved_element_is_in_exactly_one_list_after_a_crash() {
     for round in 0..3 {
         let mut server = Server::start_in(dir.path(), &["--shards", "4"]);
         server.client().ok("FLUSHALL");
+        let started = &AtomicU8::new(0);
         let acked = std::thread::scope(|scope| {
             for worker in 0..6 {
                 let mut client = server.client();
@@ -274,12 +276,14 @@ fn a_moved_element_is_in_exactly_one_list_after_a_crash() {
                             let pushed: Vec<String> = (n..n + 4).map(|n| format!("{producer}:{n}")).collect();
                             let all: Vec<u8> = pushed.iter().flat_map(|one| encode(&["RPUSH", &queue, one])).collect();
                             client.send_raw(&all)?;
-                            (0..4).try_for_each(|_| client.reply().map(drop))
+                            let replied = (0..4).try_for_each(|_| client.reply().map(drop));
+                            replied.inspect(|()| _ = started.fetch_or(1 << producer, Ordering::Relaxed))
                         };
                         (0..PUSHED).step_by(4).take_while(|n| push(&mut client, *n).is_ok()).count() * 4
                     })
                 })
                 .collect();
+            until("both producers have a reply", || started.load(Ordering::Relaxed) == 0b11);
             std::thread::sleep(Duration::from_millis(150 + 100 * round));
             server.kill();
             producers.into_iter().map(|producer| producer.join().unwrap()).collect::<Vec<_>>()

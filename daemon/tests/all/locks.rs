@@ -409,6 +409,7 @@ fn a_guard_refuses_a_stale_holder_whatever_it_writes() {
         "SAGA.ABORT s r",
         "SAGA.RESUME s r",
         "SAGA.BARRIER b ACTION",
+        "SAGA.FORGET b",
         "CACHE.INVALIDATE k",
         &put,
     ];
