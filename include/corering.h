@@ -3518,9 +3518,10 @@ corering_status corering_connect(uint32_t abi_version,
 corering_status corering_set_deadline(uint64_t wait_ms);
 
 /**
- * Sets a function that this thread calls about ten times a second while it waits in a call on a
- * connected or shared database. When that returns true, for example after SIGINT, the call ends as
- * it would at its deadline. Null removes the function.
+ * Sets a function that this thread calls about ten times a second while a blocking call on a
+ * connected or shared database waits for its reply. When that returns true, for example after SIGINT,
+ * the call returns DISCONNECTED, or OUTCOME_UNKNOWN for a write that was sent. Null removes the
+ * function. Waits for a watch or a completion queue do not call it; give them a timeout.
  *
  * Owns: nothing.
  * Writes: nothing.

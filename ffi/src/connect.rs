@@ -175,9 +175,10 @@ pub extern "C" fn corering_set_deadline(wait_ms: u64) -> corering_status {
 #[allow(non_camel_case_types)]
 pub type corering_interrupt_check = Option<extern "C" fn() -> bool>;
 
-/// Sets a function that this thread calls about ten times a second while it waits in a call on a
-/// connected or shared database. When that returns true, for example after SIGINT, the call ends as
-/// it would at its deadline. Null removes the function.
+/// Sets a function that this thread calls about ten times a second while a blocking call on a
+/// connected or shared database waits for its reply. When that returns true, for example after SIGINT,
+/// the call returns DISCONNECTED, or OUTCOME_UNKNOWN for a write that was sent. Null removes the
+/// function. Waits for a watch or a completion queue do not call it; give them a timeout.
 ///
 /// Owns: nothing.
 /// Writes: nothing.

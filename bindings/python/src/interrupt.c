@@ -36,7 +36,15 @@ static int install(void *Py_UNUSED(unused))
     return 0;
 }
 
-bool crpy_interrupt_init(void)
+static PyObject *install_in_child(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
+{
+    return PyLong_FromLong(install(NULL));
+}
+
+/* The thread that forks becomes the child's main thread. */
+static PyMethodDef functions[] = {{"check_interrupts_in_this_thread", install_in_child, METH_NOARGS, NULL}, {0}};
+
+bool crpy_interrupt_init(PyObject *own_module)
 {
     /* Unlike `signal`, this module is compiled. */
     PyObject *module = PyImport_ImportModule("_signal");
@@ -47,5 +55,5 @@ bool crpy_interrupt_init(void)
         /* It runs in the main thread, whichever thread imports the package. */
         Py_AddPendingCall(install, NULL);
     }
-    return default_handler != NULL;
+    return default_handler != NULL && PyModule_AddFunctions(own_module, functions) == 0;
 }

@@ -27,7 +27,7 @@ static bool add_type(PyObject *module, const char *name, PyType_Spec *spec, PyTy
 PyMODINIT_FUNC PyInit__native(void)
 {
     PyObject *module = crpy_cffi_init();
-    if (module != NULL && crpy_interrupt_init() && crpy_method_init() &&
+    if (module != NULL && crpy_interrupt_init(module) && crpy_method_init() &&
         add_type(module, "Method", &crpy_method_spec, &method_type) &&
         add_type(module, "Pinned", &crpy_pinned_spec, &crpy_pinned_type) &&
         add_type(module, "Target", &crpy_target_spec, &crpy_target_type)) {

@@ -58,7 +58,7 @@ PyObject *crpy_call_put(const crpy_call *call);
 PyObject *crpy_call_setitem(const crpy_call *call);
 
 /* interrupt.c */
-bool crpy_interrupt_init(void);
+bool crpy_interrupt_init(PyObject *module);
 
 /* method.c */
 extern PyType_Spec crpy_method_spec;

@@ -587,6 +587,22 @@ def test_a_task_upgrades_while_the_other_holders_run(db: corering.Database) -> N
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("steps", range(4))
+def test_a_cancelled_upgrade_leaves_the_lock_shared(db: corering.Database, steps: int) -> None:
+    async def main() -> None:
+        async with aio.AsyncDatabase(db) as adb, adb.lock("a", mode="shared") as lock:
+            upgrade = asyncio.create_task(adb.upgrade(lock))
+            await asyncio.sleep(0)
+            until(lambda: db.lock_info("a")[0].mode == "exclusive")
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            upgrade.cancel()
+            await asyncio.wait([upgrade])
+            assert [part.mode for part in db.lock_info("a")] == ["shared" if upgrade.cancelled() else "exclusive"]
+
+    asyncio.run(main())
+
+
 def test_closing_passes_no_held_lock_to_a_waiter(tmp_path: Path) -> None:
     with corering.open(tmp_path, **SMALL) as db, ThreadPoolExecutor(8) as pool:
         assert db.lock("a").acquire()

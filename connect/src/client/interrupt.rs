@@ -12,7 +12,7 @@ thread_local! {
 }
 
 /// Sets a function that this thread calls about ten times a second while it waits for a server.
-/// When that returns true, the call ends as it would at its deadline.
+/// When that returns true, the call ends as if the server had not answered in time.
 pub fn set_interrupt_check(check: Option<InterruptCheck>) {
     CHECK.set(check);
 }

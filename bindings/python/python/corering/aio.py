@@ -586,7 +586,18 @@ class AsyncDatabase(Completions):
             hold.token = done.version
         finally:
             hold.upgrading = False
-        await self._clean_up(lambda: lock._finish_upgrade(hold, done.integer))
+        finishing = self._threads.run(lambda: lock._finish_upgrade(hold, done.integer))
+
+        async def downgrade() -> None:
+            with contextlib.suppress(Error):
+                await finishing
+                await self._clean_up(lambda: lock._downgrade(hold))
+
+        try:
+            await asyncio.shield(finishing)
+        except asyncio.CancelledError:
+            await asyncio.shield(downgrade())
+            raise
 
     async def _acquire(self, lock: Lock) -> None:
         async def undo(token: int) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union, overload
 
 from . import settings
-from ._native import Target, ffi, lib
+from ._native import Target, check_interrupts_in_this_thread, ffi, lib
 from .batch import Batch as Batch
 from .caching import Cache
 from .calls import Name, list_names
@@ -95,6 +95,7 @@ _remote_databases: weakref.WeakValueDictionary[int, Database] = weakref.WeakValu
 
 def _after_fork() -> None:
     """A child must not share its parent's sessions, or its locks would exclude nobody."""
+    check_interrupts_in_this_thread()
     for db in list(_remote_databases.values()):
         # A thread of the parent may have held this lock, which the sessions' finalizers take.
         db._home.keep_alive_thread.changed = threading.Condition()
