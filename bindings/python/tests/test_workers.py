@@ -145,4 +145,4 @@ def test_a_read_only_database_changes_none_of_its_own_records_and_unlocks_at_its
             db.kill_session(session.id)
         view = db.get_buffer(b"k")
     with corering.open(tmp_path) as db:
-        assert view == db[b"k"]
+        assert view is not None and bytes(view) == db[b"k"]
