@@ -71,15 +71,18 @@ fn wait_and_since_go_by_the_groups_of_the_keys() {
     let version = client.integer("READ.VERSION");
     cluster.nodes[2].take().unwrap().kill();
     until("the others have the write", || text(&client.cmd("WAIT 2 200")) == "1");
-    // WAIT counts logs. A follower shows the write only once a leader has told it of the commit.
-    until("the replica shows it", || text(&client.cmd("READ ANY GET a")) == "2");
 
     // A node without a leader cannot know whether it has a version.
     cluster.nodes[1].take().unwrap().kill();
     await_status(&cluster, "(2 of 2 groups)");
     until("the metric shows it", || metric(&cluster, "refuses_writes") > 0.0);
-    until("the replica serves", || text(&client.cmd("READ ANY GET a")) == "2");
-    expect(&mut client, &format!("READ SINCE {version} GET a => CLUSTERDOWN…\nREAD SINCE 1 GET a => CLUSTERDOWN…"));
+    // WAIT counts logs, so a replica may not show the last write yet. One whose group has just had a
+    // failover may serve nothing until it has a leader again. Node 2 led at most one of the groups.
+    let mut serves = |key: &&str| ["1", "2"].contains(&&*text(&client.cmd(&format!("READ ANY GET {key}"))));
+    let key = ["a", "b"].into_iter().cycle().take(4).find(&mut serves).expect("a replica serves");
+    for since in [version, 1] {
+        expect(&mut client, &format!("READ SINCE {since} GET {key} => CLUSTERDOWN…"));
+    }
 }
 
 #[test]
