@@ -4,10 +4,12 @@
 #
 # Usage: bash scripts/bench.sh [--no-build] quick|full [--resume] [--free-only] [--rounds N] [core | embedded | a workload or group ...]
 #        bash scripts/bench.sh quick changes      only the daemon's instructions and benches/results/CHANGES.md
+#        bash scripts/bench.sh quick|full steady  the steady state beside a tuned RocksDB, in 1 or 3 rounds: benches/results/STEADY.md
 #
 # --no-build measures what target/release holds.
 # What cannot be measured (a library, a server or the network is missing) is said in the table, and the rest goes on.
 # CORERING_BENCH_DIR: where databases lie meanwhile; on a real disk.
+# ROCKSDB_PREFIX: the RocksDB for `steady`; by default micromamba installs one. benches/steady/run.py has more options.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 root=$PWD
@@ -36,6 +38,25 @@ if [ $# = 0 ] || [ "$*" = changes ]; then
     "${PYTHON:-python3}" benches/server/changes.py | tee "$target/CHANGES.md" && mv "$target/CHANGES.md" benches/results/
     "${PYTHON:-python3}" benches/server/count.py || echo "bench: the daemon's instructions are not those of benches/instructions.toml" >&2
     [ $# = 0 ] || exit 0
+fi
+
+# `steady` has a driver of its own, and runs only if it is named. The other arguments are left for `peers`.
+if [[ " $* " == *" steady "* ]]; then
+    rounds=1 others=() only_steady=yes previous=
+    [ "$size" != full ] || rounds=3
+    for word in "$@"; do
+        case $previous:$word in
+            --rounds:* | *:--rounds=*) rounds=${word#--rounds=} ;;
+            *:steady | *:--*) ;;
+            *) only_steady=no ;;
+        esac
+        [ "$word" = steady ] || others+=("$word")
+        previous=$word
+    done
+    "${PYTHON:-python3}" benches/steady/run.py compare --rounds "$rounds" | tee "$target/STEADY.md"
+    mv "$target/STEADY.md" benches/results/
+    [ $only_steady = no ] || exit 0
+    set -- "${others[@]}"
 fi
 
 # Our binding beside those of the peers. Its extension module is linked with the libcorering.so built above: a wheel would compile the

@@ -32,7 +32,7 @@ lint_scripts() {
     "$tools/bin/ruff" check --quiet .
     "$tools/bin/mypy" --strict scripts/*.py
     # These files import each other by bare module name, so mypy runs in their directory.
-    for folder in scripts/surface benches/server; do
+    for folder in scripts/surface benches/server benches/steady; do
         (cd "$folder" && "$tools/bin/mypy" --strict ./*.py)
     done
 }
