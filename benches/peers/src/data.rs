@@ -22,19 +22,6 @@ pub fn key(i: u64) -> Key {
     key
 }
 
-/// The `i`-th key of a batch: a hash tag in braces, which keeps the batch on one Corering shard,
-/// followed by a number.
-pub fn tagged_key(tag: u64, i: u64) -> Key {
-    let mut key = *b"{000000}\0\0\0\0\0\0\0\0";
-    let mut rest = tag;
-    for digit in key[1..7].iter_mut().rev() {
-        *digit = b'0' + (rest % 10) as u8;
-        rest /= 10;
-    }
-    key[8..].copy_from_slice(&i.wrapping_mul(SCATTER).to_be_bytes());
-    key
-}
-
 /// The first `count` keys, in key order.
 pub fn sorted_keys(count: u64) -> Vec<Key> {
     let mut keys: Vec<Key> = (0..count).map(key).collect();
@@ -174,11 +161,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_differ_and_batches_share_a_tag() {
+    fn keys_differ() {
         let keys: std::collections::HashSet<Key> = (0..10_000).map(key).collect();
         assert_eq!(keys.len(), 10_000);
-        assert_eq!(&tagged_key(123, 1)[..8], b"{000123}");
-        assert_ne!(tagged_key(1, 1), tagged_key(1, 2));
     }
 
     #[test]

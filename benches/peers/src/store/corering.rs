@@ -165,19 +165,11 @@ impl Session for CoreringSession {
     }
 
     fn batch(&mut self, keys: &[Key], values: &[u8], level: Level) -> Outcome<()> {
-        // A batch is atomic on one shard, so the keys are split into one batch per shard.
-        let mut batches: Vec<WriteBatch> = Vec::new();
+        let mut batch = WriteBatch::new();
         for (key, value) in pairs(keys, values) {
-            let shard = self.client.shard_of(key).index();
-            batches.resize_with(batches.len().max(shard + 1), WriteBatch::new);
-            batches[shard].put(KS, key, value);
+            batch.put(KS, key, value);
         }
-        let in_flight: Vec<_> = batches
-            .into_iter()
-            .filter(|batch| !batch.is_empty())
-            .map(|batch| self.client.write_batch(batch, write_options(level)))
-            .collect();
-        in_flight.into_iter().try_for_each(|pending| finish(Some(pending)))
+        finish(Some(self.client.write_batch(batch, write_options(level))))
     }
 
     fn get(&mut self, key: &[u8]) -> Outcome<Option<u64>> {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{Group, Size};
 use crate::child::Reporter;
-use crate::data::{Content, IndexGenerator, Key, KeyDistribution, VALUE_LEN, Values, key, sorted_keys, tagged_key};
+use crate::data::{Content, IndexGenerator, Key, KeyDistribution, VALUE_LEN, Values, key, sorted_keys};
 use crate::measure::{Measurement, PhaseDurations, run, run_async, run_scaling};
 use crate::memory_limit::MemoryLimit;
 use crate::store::{Level, Outcome, Session, Store, StoreOptions, System, Tuning};
@@ -15,8 +15,6 @@ use crate::store::{Level, Outcome, Session, Store, StoreOptions, System, Tuning}
 /// The number of keys that the put workloads overwrite.
 const PUT_KEYS: u64 = 1_000_000;
 const BATCH: u64 = 100;
-/// The number of distinct batch hash tags, enough to reach both of Corering's shards.
-const TAGS: u64 = 1000;
 const MULTI_GET_KEYS: usize = 16;
 const YCSB_VALUE_LEN: usize = 1000;
 const YCSB_THREADS: u64 = 4;
@@ -110,9 +108,8 @@ fn puts(store: &dyn Store, level: Level, size: Size, reporter: &mut Reporter) ->
             let mut keys: Vec<Key> = Vec::new();
             let mut values = values.for_thread(thread);
             Ok(move || {
-                let tag = numbers.below(TAGS);
                 keys.clear();
-                keys.extend((0..BATCH).map(|_| tagged_key(tag, numbers.draw())));
+                keys.extend((0..BATCH).map(|_| key(numbers.draw())));
                 session.batch(&keys, values.take(keys.len()), level).map(|()| BATCH)
             })
         })
