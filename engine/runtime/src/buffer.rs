@@ -8,11 +8,12 @@
 #![allow(unsafe_code)]
 
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
+use std::ops::Range;
 use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::BLOCK;
+use super::{BLOCK, File};
 
 /// Zero-initialised heap memory aligned to [`BLOCK`].
 pub struct AlignedBuf {
@@ -82,6 +83,8 @@ pub struct SharedRegion {
     /// Nonzero once the slots have been handed out.
     taken: AtomicU64,
     outlives_process: bool,
+    /// The file to which process-local memory can be copied, and the region's offset in it.
+    backing: Option<(Arc<dyn File>, u64)>,
     /// Keeps the memory mapped (or allocated) as long as the region or one of its slots lives.
     _keep: Box<dyn std::any::Any + Send + Sync>,
 }
@@ -97,7 +100,7 @@ impl SharedRegion {
     /// lives. Nothing else writes to it while slots are in use.
     pub unsafe fn from_raw(base: NonNull<u8>, len: usize, keep: Box<dyn std::any::Any + Send + Sync>) -> SharedRegion {
         assert_eq!(base.as_ptr() as usize % BLOCK, 0, "a region is aligned");
-        SharedRegion { base, len, taken: AtomicU64::new(0), outlives_process: true, _keep: keep }
+        SharedRegion { base, len, taken: AtomicU64::new(0), outlives_process: true, backing: None, _keep: keep }
     }
 
     /// Allocates a region in process-private memory.
@@ -113,6 +116,11 @@ impl SharedRegion {
     /// Marks the region as lost when the process exits.
     pub fn into_process_local(self) -> SharedRegion {
         SharedRegion { outlives_process: false, ..self }
+    }
+
+    /// Lets [`SlotBuf::write_through`] copy the region to `file`, from offset `from` on.
+    pub fn backed_by(self, file: Arc<dyn File>, from: u64) -> SharedRegion {
+        SharedRegion { backing: Some((file, from)), ..self }
     }
 
     /// Whether stored data survives a process kill. If not, only data written to a file does.
@@ -161,6 +169,14 @@ unsafe impl Sync for SlotBuf {}
 impl SlotBuf {
     pub fn region(&self) -> &Arc<SharedRegion> {
         &self.region
+    }
+
+    /// Copies these bytes of the slot to the region's file with a buffered write, after which they
+    /// survive a process kill. Returns false if the region has no file or the write failed.
+    pub fn write_through(&self, range: Range<usize>) -> bool {
+        let Some((file, from)) = &self.region.backing else { return false };
+        let at = self.ptr.as_ptr().addr() - self.region.base.as_ptr().addr() + range.start;
+        file.write_blocking(from + at as u64, &self[range]).is_ok()
     }
 }
 

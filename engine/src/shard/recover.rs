@@ -18,7 +18,7 @@ use corering_format::record::{ABORT_LEN, encode_abort};
 use corering_runtime::{Clock, Executor, Fs};
 use corering_txn::outcome::AbortFrom;
 use corering_wal::journal_file::JournalContents;
-use corering_wal::log_buffer::{find_slots, open_log_buffer};
+use corering_wal::log_buffer::{find_slots, is_complete, open_log_buffer};
 use corering_wal::{LogIdentity, LogReport, RecoveredLog, ReplayBounds, SegmentDir, recover};
 
 use super::replay::Replay;
@@ -184,9 +184,9 @@ pub async fn recover_shard(
         let bytes_buffered: u64 = slots.iter().map(|slot| slot.payload.len() as u64).sum();
         let batches = journaled.merge_with_buffer(shard, end, slots);
         let bytes: u64 = batches.iter().map(|batch| batch.payload.len() as u64).sum();
-        // After a process is killed, its log buffer, if there is one, holds at least everything
+        // After a process is killed, its log buffer, if it is complete, holds at least everything
         // that its journal does.
-        let is_journal_later = !log_buffer.is_empty() && bytes > bytes_buffered;
+        let is_journal_later = is_complete(&log_buffer) && bytes > bytes_buffered;
         if env.copied.is_some() && is_journal_later {
             return Err(copy_detector::inconsistent_copy_error(env.fs.root().join(&paths.log_buffer)));
         }

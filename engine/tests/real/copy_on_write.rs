@@ -90,3 +90,31 @@ fn writes_on_a_copy_on_write_file_system_never_kill_the_process() {
         let _ = engine.close();
     }
 }
+
+#[test]
+fn unsynced_puts_on_xfs_wait_for_no_write_and_survive_a_kill() {
+    const PUTS: u32 = 300;
+    let disk = match mount("xfs") {
+        Ok(disk) => disk,
+        Err(reason) => return report_skipped("unsynced_puts_on_xfs_wait_for_no_write_and_survive_a_kill", &reason),
+    };
+    let [dir, synced, unsynced] = ["data", "synced", "unsynced"].map(|name| disk.mount_point.join(name));
+    let engine = Engine::open(&dir, Options { shards: Some(1), ..Options::default() }).unwrap();
+    let put = |key: u32, durability| {
+        let options = WriteOptions { durability: Some(durability), ..WriteOptions::default() };
+        engine.client().put(Keyspace::DEFAULT, &key.to_le_bytes(), &[7; 100], options).wait().unwrap();
+    };
+    let flushes = || engine.stats().sum(|shard| shard.counters.flushes);
+    (0..PUTS).for_each(|key| put(key, Durability::Sync));
+    corering_proof::files::copy_as_killed(&dir, &synced);
+    let before = flushes();
+    (PUTS..2 * PUTS).for_each(|key| put(key, Durability::None));
+    assert!(flushes() - before < u64::from(PUTS / 4), "{} writes of the log", flushes() - before);
+    corering_proof::files::copy_as_killed(&dir, &unsynced);
+    engine.close().unwrap();
+    for (copy, keys) in [(synced, PUTS), (unsynced, 2 * PUTS)] {
+        let reopened = open(&copy);
+        assert!((0..keys).all(|key| reopened.client().get(Keyspace::DEFAULT, &key.to_le_bytes()).unwrap().is_some()));
+        reopened.close().unwrap();
+    }
+}

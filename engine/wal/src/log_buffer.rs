@@ -122,6 +122,12 @@ pub fn open_log_buffer(fs: &Arc<dyn Fs>, path: &Path) -> Result<Mapping> {
     Ok(buffer)
 }
 
+/// Whether the file was itself the log's memory, so that it has every record. Where the memory is
+/// process-local, the file has an odd length, and only the records that were written through.
+pub fn is_complete(buffer: &[u8]) -> bool {
+    !buffer.is_empty() && buffer.len().is_multiple_of(2)
+}
+
 /// Finds the slots of `epoch` that a log ending at `end` lacks, in LSN order. Every block is
 /// probed, because an earlier open may have used another slot size.
 pub fn find_slots(buffer: &[u8], id: LogIdentity, epoch: Epoch, end: Lsn) -> Vec<BufferedBatch> {

@@ -296,12 +296,8 @@ impl Fs for HostFs {
         if region::stores_always_succeed(&self.dir) {
             return region::open(from, len, || self.open_at(path, OFlags::RDWR | OFlags::CREATE));
         }
-        // Remove a file left by another build or copied from another file system: nothing will be
-        // stored in it.
-        match self.remove_file(path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-            _ => region::in_memory(len),
-        }
+        let mode = if self.exists(path)? { OpenMode::ReadWrite } else { OpenMode::CreateNew };
+        region::in_memory(from, len, self.open(path, mode))
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn Any + Send + Sync>, LockError> {

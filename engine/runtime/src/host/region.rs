@@ -5,7 +5,8 @@
 //! can fail. This holds where the blocks, written at creation, are overwritten in place. Other file
 //! systems allocate new blocks on overwrite (btrfs, ZFS, XFS after a reflink copy), reject stores
 //! after a shutdown (XFS), or lack shared mappings (some FUSE file systems, 9p). There the region
-//! is ordinary memory, as [`SharedRegion::outlives_process`] reports.
+//! is ordinary memory, as [`SharedRegion::outlives_process`] reports, and its owner copies it to the
+//! file with buffered writes.
 //! Crash leaves: every store after a process crash; the old or new version of each page after a
 //! machine crash.
 
@@ -41,10 +42,19 @@ fn check_len(len: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// A region of ordinary memory.
-pub fn in_memory(len: usize) -> io::Result<Arc<SharedRegion>> {
+/// A region of ordinary memory that can be written through to `file`, unless that lacks the space.
+pub fn in_memory(from: u64, len: usize, file: io::Result<Arc<dyn crate::File>>) -> io::Result<Arc<SharedRegion>> {
     check_len(len)?;
-    Ok(Arc::new(region_from_map(MmapOptions::new().len(len).map_anon()?)?.into_process_local()))
+    let region = region_from_map(MmapOptions::new().len(len).map_anon()?)?.into_process_local();
+    let prepare = |file: Arc<dyn crate::File>| {
+        // The odd length marks a file that lacks what was not written through.
+        file.set_len(file.size()?.max(from + len as u64) | 1)?;
+        file.allocate(from + len as u64).map(|_| file)
+    };
+    Ok(Arc::new(match file.and_then(prepare) {
+        Ok(file) => region.backed_by(file, from),
+        Err(_) => region,
+    }))
 }
 
 fn region_from_map(mut map: MmapMut) -> io::Result<SharedRegion> {

@@ -223,7 +223,7 @@ impl ShardCore {
         // Flush a full batch at once, even without waiters. Otherwise the log buffer would fill
         // after a few batches.
         self.outbox.kick_flusher |= self.log.has_full_batch();
-        if appended.survives_kill {
+        if appended.survives_kill || self.log.write_through() {
             return need;
         }
         // Outside the log buffer, only a completed write survives the process. A leader

@@ -49,6 +49,18 @@ struct OpenBatch {
     /// Bytes used, batch header included.
     used: usize,
     frames: u32,
+    /// Bytes of the slot that were [written through](Log::write_through).
+    written_through: usize,
+}
+
+impl OpenBatch {
+    /// Copies the rest of the batch to the log buffer's file. Returns whether that succeeded.
+    fn write_through(&mut self) -> bool {
+        let (from, end) = (self.written_through, SLOT_BATCH_AT + self.used);
+        let is_written = from == end || self.slot.write_through(from..end);
+        self.written_through = if is_written { end } else { from };
+        is_written
+    }
 }
 
 /// A batch that accepts no more appends and waits to be written.
@@ -104,6 +116,8 @@ pub struct Log {
     /// The original batch, while its copy in `zero_fill_buf` is being written.
     copied: Option<IoBuf>,
     in_flight: bool,
+    /// See [`Log::write_through`].
+    writes_through: bool,
     /// No further write may start.
     stopped: bool,
     /// Exact end of the last batch's last frame; `None` before the first batch of this epoch.
@@ -173,6 +187,7 @@ impl Log {
             zero_fill_buf: None,
             copied: None,
             in_flight: false,
+            writes_through: false,
             stopped: false,
             exact_end: None,
             rolling: None,
@@ -273,6 +288,21 @@ impl Log {
         Ok(Appended { end, survives_kill: open_batch.slot.region().outlives_process() })
     }
 
+    /// Makes the last record survive a kill although the log buffer is process-local, with a
+    /// buffered write to the buffer's file. After `false`, the record and all later ones must wait
+    /// until the log has it.
+    ///
+    /// The first call returns false, and so does the next one after a failure: earlier batches are
+    /// not in the file. A log with only durable writes therefore never pays for the copies.
+    pub fn write_through(&mut self) -> bool {
+        if !std::mem::replace(&mut self.writes_through, true) {
+            return false;
+        }
+        let Some(open_batch) = &mut self.open_batch else { return false };
+        self.writes_through = open_batch.write_through();
+        self.writes_through
+    }
+
     /// Whether a record of `payload_len` bytes would be accepted now.
     #[inline]
     pub fn can_append(&mut self, payload_len: usize, space_class: SpaceClass) -> Result<(), AppendError> {
@@ -292,7 +322,8 @@ impl Log {
         let lsn = self.next_batch_lsn();
         let previous = self.exact_end.unwrap_or(lsn);
         start_slot(&mut slot, self.dir.id, self.epoch, lsn, previous);
-        self.open_batch = Some(OpenBatch { slot, lsn, previous, used: BATCH_HEADER_LEN, frames: 0 });
+        self.open_batch =
+            Some(OpenBatch { slot, lsn, previous, used: BATCH_HEADER_LEN, frames: 0, written_through: 0 });
     }
 
     fn append_on_heap(&mut self, payload_len: usize, fill: impl FnOnce(&mut [u8])) -> Result<Appended, AppendError> {
@@ -339,7 +370,11 @@ impl Log {
 
     /// Seals the open batch, so that the log ends at a batch boundary. Returns that LSN.
     pub fn seal_batch(&mut self) -> Lsn {
-        if let Some(OpenBatch { mut slot, lsn, previous, used, frames }) = self.open_batch.take() {
+        if self.writes_through {
+            // Recovery accepts a later batch only if this one is complete.
+            self.writes_through = self.open_batch.as_mut().is_none_or(OpenBatch::write_through);
+        }
+        if let Some(OpenBatch { mut slot, lsn, previous, used, frames, .. }) = self.open_batch.take() {
             let payload_len = used - BATCH_HEADER_LEN;
             let exact_end = lsn.advance(used as u64);
             self.exact_end = Some(exact_end);
