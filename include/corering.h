@@ -419,6 +419,28 @@ typedef uint32_t corering_open_flags;
 #endif // __cplusplus
 
 /**
+ * Flags of `corering_read_options`.
+ */
+enum corering_read_flags
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    /**
+     * Fail with CORERING_ERROR_BUSY instead of waiting for the disk; a CORERING_OP_GET on a completion queue then reads
+     * the key without blocking. Transactions and connected databases ignore it.
+     */
+    CORERING_READ_NO_WAIT = 1,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_read_flags corering_read_flags;
+#else
+typedef uint32_t corering_read_flags;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
  * Flags of `corering_scan_options`.
  */
 enum corering_scan_flags
@@ -1748,6 +1770,10 @@ typedef struct corering_read_options {
      * Read as of this snapshot; null: the latest state.
      */
     struct corering_snapshot *snapshot;
+    /**
+     * `corering_read_flags`, or 0.
+     */
+    uint64_t flags;
 } corering_read_options;
 
 /**
@@ -3606,7 +3632,7 @@ corering_status corering_value_free(struct corering_value *value);
  * Owns: the caller owns the value and releases it with `corering_value_free`.
  * Writes: `value`, zeroes if there is none.
  * Threads: any; runs in the calling thread, without waiting for a write.
- * Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES; CORRUPT;
+ * Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES; BUSY; CORRUPT;
  *   IO.
  * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `value` is writable.
  */
@@ -3625,7 +3651,7 @@ corering_status corering_get(struct corering_db *db,
  *   buffer is too small; its version to `version`, if not null. A `capacity` of 0 asks for the
  *   length alone.
  * Threads: any; runs in the calling thread, without waiting for a write.
- * Status: OK; NOT_FOUND; BUFFER_TOO_SMALL; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT;
+ * Status: OK; NOT_FOUND; BUFFER_TOO_SMALL; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BUSY; CORRUPT;
  *   IO.
  * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `buffer` has space
  *   for `capacity` bytes and does not overlap the key; `value_len` is writable; `version` is null
@@ -3648,7 +3674,7 @@ corering_status corering_get_into(struct corering_db *db,
  *   failure.
  * Threads: any; runs in the calling thread, without waiting for a write.
  * Status: OK, also if none of the keys exists; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED;
- *   KEY_TOO_LARGE; TOO_MANY_HANDLES; CORRUPT; IO.
+ *   KEY_TOO_LARGE; TOO_MANY_HANDLES; BUSY; CORRUPT; IO.
  * Safety: `keys` has `count` keys, each with its bytes; `options` is null or begins with its size;
  *   `values` has space for `count`.
  */
@@ -3668,7 +3694,7 @@ corering_status corering_multi_get(struct corering_db *db,
  *   buffer is too small; `values` is then zeroed.
  * Threads: any; runs in the calling thread, without waiting for a write.
  * Status: OK, also if none of the keys exists; BUFFER_TOO_SMALL; INVALID_ARGUMENT; INVALID_HANDLE;
- *   CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT; IO.
+ *   CLOSED; FORKED; KEY_TOO_LARGE; BUSY; CORRUPT; IO.
  * Safety: `keys` has `count` keys, each with its bytes; `options` is null or begins with its size;
  *   `buffer` has space for `capacity` bytes and overlaps none of the keys; `values` has space for
  *   `count`; `values_len` is writable.
@@ -3763,7 +3789,7 @@ corering_status corering_incr(struct corering_db *db,
  * Owns: the caller keeps the key.
  * Writes: `key_type`, 0 if there is no such key.
  * Threads: any; runs in the calling thread, without waiting for a write.
- * Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT; IO.
+ * Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BUSY; CORRUPT; IO.
  * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `key_type` is writable.
  */
 corering_status corering_key_type(struct corering_db *db,
@@ -5800,7 +5826,7 @@ corering_status corering_key_session(struct corering_db *db,
  * Writes: `value`, zeroes if there is none.
  * Threads: any; runs in the calling thread, without waiting for a write.
  * Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE;
- *   TOO_MANY_HANDLES; CORRUPT; IO.
+ *   TOO_MANY_HANDLES; BUSY; CORRUPT; IO.
  * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `value` is writable.
  */
 corering_status corering_get_pinned(struct corering_db *db,

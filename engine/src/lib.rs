@@ -88,6 +88,11 @@ pub use watch::{
     WatchUpdate, What,
 };
 pub use write_batch::WriteBatch;
+#[doc(hidden)]
+pub use {
+    client::Reads,
+    corering_runtime::{ColdRange, OnMiss, read_without_blocking},
+};
 
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/rust.md")]

@@ -252,7 +252,7 @@ impl Source {
                 return (filled, FillEnd::Limit);
             }
             let next = match self {
-                Source::Stored(scan) if keys_only => scan.next_stored_kept().map_err(Failure::from),
+                Source::Stored(scan) if keys_only => scan.next_key_kept().map_err(Failure::from),
                 Source::Stored(scan) => scan.next_kept().map_err(Failure::from),
                 Source::Paged(pages) => pages.next_ref(limit - filled as u64),
             };
@@ -279,7 +279,7 @@ impl Source {
 
 /// Moves to the next entry that the scan does not leave out. Returns false at the end.
 fn skip_entry(scan: &mut Scan, flags: u32) -> Result<bool, Failure> {
-    while let Some((_, value)) = scan.next_stored()? {
+    while let Some((_, value)) = scan.next_key()? {
         if flags & CORERING_SCAN_STRINGS_ONLY as u32 == 0 || is_string(value.kind) {
             return Ok(true);
         }

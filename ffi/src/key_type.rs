@@ -5,7 +5,7 @@
 use std::ffi::c_void;
 
 use crate::db::corering_db;
-use crate::engine::{Error, Kind, Look, View};
+use crate::engine::{Kind, Look};
 use crate::fork::reading;
 use crate::guard::guarded;
 use crate::options::{self, corering_read_options};
@@ -50,7 +50,7 @@ impl corering_type {
 /// Owns: the caller keeps the key.
 /// Writes: `key_type`, 0 if there is no such key.
 /// Threads: any; runs in the calling thread, without waiting for a write.
-/// Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT; IO.
+/// Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BUSY; CORRUPT; IO.
 /// Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `key_type` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_key_type(
@@ -65,10 +65,10 @@ pub unsafe extern "C" fn corering_key_type(
         let db = reading(db)?;
         let key = c.key(key, key_len)?;
         let read = options::read(c, options, &db)?;
-        let kind = |look: &Look<'_>| Ok::<_, Error>(look.value(read.keyspace, key)?.map(|value| value.kind));
+        let kind = |look: &Look<'_>| look.kind(read.keyspace, key);
         let found = match db.reader(&read.snapshot) {
-            Reader::At(client, view) => client.look_at(view, key, kind)??,
-            Reader::Latest(client) => client.look(key, kind)??,
+            Reader::At(client, view) => client.reads(read.on_miss).look_at(view, key, kind)??,
+            Reader::Latest(client) => client.reads(read.on_miss).look(key, kind)??,
             Reader::Remote(remote, at) => remote.kind_of(at, read.keyspace, key)?,
         };
         let Some(kind) = found else { return Ok(CORERING_NOT_FOUND) };

@@ -30,7 +30,7 @@ const _: () = assert!(CORERING_VALUE_LEN_MAX == crate::engine::VALUE_LEN_MAX);
 /// Owns: the caller owns the value and releases it with `corering_value_free`.
 /// Writes: `value`, zeroes if there is none.
 /// Threads: any; runs in the calling thread, without waiting for a write.
-/// Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES; CORRUPT;
+/// Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES; BUSY; CORRUPT;
 ///   IO.
 /// Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `value` is writable.
 #[unsafe(no_mangle)]
@@ -47,8 +47,8 @@ pub unsafe extern "C" fn corering_get(
         let key = c.key(key, key_len)?;
         let read = options::read(c, options, &db)?;
         let found = match db.reader(&read.snapshot) {
-            Reader::At(client, view) => client.get_at(view, read.keyspace, key)?,
-            Reader::Latest(client) => client.get(read.keyspace, key)?,
+            Reader::At(client, view) => client.reads(read.on_miss).get_at(view, read.keyspace, key)?,
+            Reader::Latest(client) => client.reads(read.on_miss).get(read.keyspace, key)?,
             Reader::Remote(remote, at) => remote.get_at(at, read.keyspace, key)?,
         };
         let Some(found) = found else { return Ok(CORERING_NOT_FOUND) };
@@ -65,7 +65,7 @@ pub unsafe extern "C" fn corering_get(
 ///   buffer is too small; its version to `version`, if not null. A `capacity` of 0 asks for the
 ///   length alone.
 /// Threads: any; runs in the calling thread, without waiting for a write.
-/// Status: OK; NOT_FOUND; BUFFER_TOO_SMALL; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT;
+/// Status: OK; NOT_FOUND; BUFFER_TOO_SMALL; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BUSY; CORRUPT;
 ///   IO.
 /// Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `buffer` has space
 ///   for `capacity` bytes and does not overlap the key; `value_len` is writable; `version` is null
@@ -94,11 +94,11 @@ pub unsafe extern "C" fn corering_get_into(
             if buffer.put(bytes) { CORERING_OK } else { CORERING_BUFFER_TOO_SMALL }
         };
         Ok(match db.reader(&read.snapshot) {
-            Reader::At(client, view) => match client.get_at(view, read.keyspace, key)? {
+            Reader::At(client, view) => match client.reads(read.on_miss).get_at(view, read.keyspace, key)? {
                 Some(found) => deliver(&found.bytes, found.version.0),
                 None => CORERING_NOT_FOUND,
             },
-            Reader::Latest(client) => client.get_with(read.keyspace, key, |found| match found {
+            Reader::Latest(client) => client.reads(read.on_miss).get_with(read.keyspace, key, |found| match found {
                 Some(found) => deliver(found.bytes, found.version.0),
                 None => CORERING_NOT_FOUND,
             })?,
@@ -116,7 +116,7 @@ pub unsafe extern "C" fn corering_get_into(
 ///   failure.
 /// Threads: any; runs in the calling thread, without waiting for a write.
 /// Status: OK, also if none of the keys exists; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED;
-///   KEY_TOO_LARGE; TOO_MANY_HANDLES; CORRUPT; IO.
+///   KEY_TOO_LARGE; TOO_MANY_HANDLES; BUSY; CORRUPT; IO.
 /// Safety: `keys` has `count` keys, each with its bytes; `options` is null or begins with its size;
 ///   `values` has space for `count`.
 #[unsafe(no_mangle)]
@@ -134,10 +134,11 @@ pub unsafe extern "C" fn corering_multi_get(
         let keys = keys.iter().map(|key| c.key(key.data, key.len)).collect::<Result<Vec<_>, _>>()?;
         let read = options::read(c, options, &db)?;
         let found = match db.reader(&read.snapshot) {
-            Reader::At(client, view) => {
-                keys.iter().map(|key| client.get_at(view, read.keyspace, key)).collect::<Result<_, _>>()?
-            }
-            Reader::Latest(client) => client.multi_get(read.keyspace, &keys)?,
+            Reader::At(client, view) => keys
+                .iter()
+                .map(|key| client.reads(read.on_miss).get_at(view, read.keyspace, key))
+                .collect::<Result<_, _>>()?,
+            Reader::Latest(client) => client.reads(read.on_miss).multi_get(read.keyspace, &keys)?,
             Reader::Remote(remote, at) => remote.multi_get(at, read.keyspace, &keys)?,
         };
         publish_all(found, &outs)?;
@@ -154,7 +155,7 @@ pub unsafe extern "C" fn corering_multi_get(
 ///   buffer is too small; `values` is then zeroed.
 /// Threads: any; runs in the calling thread, without waiting for a write.
 /// Status: OK, also if none of the keys exists; BUFFER_TOO_SMALL; INVALID_ARGUMENT; INVALID_HANDLE;
-///   CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT; IO.
+///   CLOSED; FORKED; KEY_TOO_LARGE; BUSY; CORRUPT; IO.
 /// Safety: `keys` has `count` keys, each with its bytes; `options` is null or begins with its size;
 ///   `buffer` has space for `capacity` bytes and overlaps none of the keys; `values` has space for
 ///   `count`; `values_len` is writable.
@@ -181,13 +182,13 @@ pub unsafe extern "C" fn corering_multi_get_into(
         let mut copier = ValueCopier { buffer, outs: &outs, count: 0, len: 0, all_fit: true };
         let done = match db.reader(&read.snapshot) {
             Reader::At(client, view) => keys.iter().try_for_each(|key| {
-                let found = client.get_at(view, read.keyspace, key)?;
+                let found = client.reads(read.on_miss).get_at(view, read.keyspace, key)?;
                 copier.add(found.as_ref().map(|found| &found.bytes[..]));
                 Ok(())
             }),
-            Reader::Latest(client) => {
-                client.multi_get_with(read.keyspace, &keys, |found| copier.add(found.map(|found| found.bytes)))
-            }
+            Reader::Latest(client) => client
+                .reads(read.on_miss)
+                .multi_get_with(read.keyspace, &keys, |found| copier.add(found.map(|found| found.bytes))),
             Reader::Remote(remote, at) => {
                 for found in remote.multi_get(at, read.keyspace, &keys)? {
                     copier.add(found.as_ref().map(|found| &found.bytes[..]));

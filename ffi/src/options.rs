@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::backend::Backend::{Local, Remote};
 use crate::db::Db;
-use crate::engine::{Compression, Durability, Expiry, Keyspace, Options, WriteOptions};
+use crate::engine::{Compression, Durability, Expiry, Keyspace, OnMiss, Options, WriteOptions};
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::lock::{self, corering_guard};
@@ -72,6 +72,16 @@ pub enum corering_open_flags {
     CORERING_OPEN_SKIP_DAMAGED_BLOCKS = 256,
 }
 use corering_open_flags::*;
+
+/// Flags of `corering_read_options`.
+#[allow(non_camel_case_types, dead_code)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u32)]
+pub enum corering_read_flags {
+    /// Fail with CORERING_ERROR_BUSY instead of waiting for the disk; a CORERING_OP_GET on a completion queue then reads
+    /// the key without blocking. Transactions and connected databases ignore it.
+    CORERING_READ_NO_WAIT = 1,
+}
 
 /// Flags of `corering_scan_options`.
 #[allow(non_camel_case_types, dead_code)]
@@ -185,6 +195,8 @@ pub struct corering_read_options {
     pub reserved: u32,
     /// Read as of this snapshot; null: the latest state.
     pub snapshot: *mut corering_snapshot,
+    /// `corering_read_flags`, or 0.
+    pub flags: u64,
 }
 
 c_struct!(growing corering_options, first_len 48);
@@ -226,6 +238,7 @@ impl corering_options {
         let default = Options::default();
         let has = |flag: corering_open_flags| self.flags & flag as u32 != 0;
         Ok(Options {
+            limits: Default::default(),
             shards: match self.shards {
                 0 => None,
                 n => Some(
@@ -280,6 +293,7 @@ impl corering_read_options {
         keyspace: 0,
         reserved: 0,
         snapshot: std::ptr::null_mut(),
+        flags: 0,
     };
 }
 
@@ -306,16 +320,28 @@ pub(crate) fn write(caller: &Caller, raw: *const corering_write_options, db: &Db
 pub(crate) struct ReadParams {
     pub keyspace: Keyspace,
     pub snapshot: Option<object::HandleGuard<std::sync::Arc<Snap>>>,
+    pub on_miss: OnMiss,
 }
 
 #[inline]
 pub(crate) fn read(caller: &Caller, raw: *const corering_read_options, db: &Db) -> Result<ReadParams, Failure> {
     if raw.is_null() {
-        return Ok(ReadParams { keyspace: Keyspace::DEFAULT, snapshot: None });
+        return Ok(ReadParams { keyspace: Keyspace::DEFAULT, snapshot: None, on_miss: OnMiss::Wait });
     }
     let options = caller.options(raw, corering_read_options::NEW)?;
     check_zero("reserved", options.reserved)?;
+    const NO_WAIT: u64 = corering_read_flags::CORERING_READ_NO_WAIT as u64;
+    let on_miss = match options.flags {
+        0 => OnMiss::Wait,
+        NO_WAIT => OnMiss::Fail,
+        flags => {
+            return Err(Failure::argument(format!(
+                "flags is {flags:#x}, which has bits that are not corering_read_flags"
+            )));
+        }
+    };
     Ok(ReadParams {
+        on_miss,
         keyspace: keyspace_to_read(options.keyspace, options.snapshot, db)?,
         snapshot: snapshot_of(options.snapshot, db)?,
     })

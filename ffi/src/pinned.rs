@@ -26,7 +26,7 @@ use crate::value::corering_value;
 /// Writes: `value`, zeroes if there is none.
 /// Threads: any; runs in the calling thread, without waiting for a write.
 /// Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE;
-///   TOO_MANY_HANDLES; CORRUPT; IO.
+///   TOO_MANY_HANDLES; BUSY; CORRUPT; IO.
 /// Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `value` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_get_pinned(
@@ -42,8 +42,8 @@ pub unsafe extern "C" fn corering_get_pinned(
         let key = c.key(key, key_len)?;
         let read = options::read(c, options, &db)?;
         let found = match db.reader(&read.snapshot) {
-            Reader::At(client, view) => client.get_pinned_at(view, read.keyspace, key)?,
-            Reader::Latest(client) => client.get_pinned(read.keyspace, key)?,
+            Reader::At(client, view) => client.reads(read.on_miss).get_pinned_at(view, read.keyspace, key)?,
+            Reader::Latest(client) => client.reads(read.on_miss).get_pinned(read.keyspace, key)?,
             Reader::Remote(remote, at) => {
                 let Some(found) = remote.get_at(at, read.keyspace, key)? else { return Ok(CORERING_NOT_FOUND) };
                 out.set(corering_value::publish(found)?);

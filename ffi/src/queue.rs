@@ -28,9 +28,7 @@ use crate::db::{Db, corering_db};
 use crate::engine::queue::Queue as Completions;
 use crate::engine::runtime::Clock;
 use crate::engine::runtime::host::SystemClock;
-use crate::engine::{
-    Acquire, AskId, Awaited, Client, CommitTs, Error, Grant, Pending, PutIf, ValueRef, Wakes, WriteOptions,
-};
+use crate::engine::{Acquire, AskId, Awaited, Client, CommitTs, Error, Grant, Pending, PutIf, Wakes, WriteOptions};
 use crate::failure::Failure;
 use crate::fork::writing;
 use crate::guard::guarded;
@@ -437,9 +435,7 @@ impl Queue {
             }
             // Runs on the shard, so that it sees the writes submitted before it.
             Action::Get => {
-                let route = key.clone();
-                let read = client.run(&route, *options, move |tx| Ok(tx.get(keyspace, &key)?.map(ValueRef::to_value)));
-                self.complete_when_ready(user_data, kind, read, Outcome::Value);
+                self.complete_when_ready(user_data, kind, client.get_in_order(keyspace, key, *options), Outcome::Value);
             }
             Action::Sync => self.complete_when_ready(user_data, kind, client.sync(), |()| Outcome::Done),
         }

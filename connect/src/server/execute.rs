@@ -25,7 +25,7 @@ impl Session {
     pub async fn execute_here(&self, header: Header, request: Request<'_>) -> Encoded {
         match request {
             Request::Get { source, keyspace, key } => {
-                encoded(self.admit_value(key, self.view(source, keyspace).await?.get(keyspace, key)?)?)
+                encoded(self.admit_value(key, self.view(source, keyspace).await?.get(self, keyspace, key).await?)?)
             }
             Request::Op { op, guards, options } => self.apply_op(header, op, guards, options).await,
             Request::Snapshot { .. }
@@ -53,7 +53,7 @@ impl Session {
             }
 
             Request::MultiGet { source, keyspace, keys } => {
-                self.view(source, keyspace).await?.multi_get(self, keyspace, &keys)
+                self.view(source, keyspace).await?.multi_get(self, keyspace, &keys).await
             }
             Request::KindOf { source, keyspace, key } => {
                 encoded(self.view(source, keyspace).await?.kind_of(keyspace, key)?)

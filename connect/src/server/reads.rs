@@ -8,16 +8,18 @@ use futures_lite::future::or;
 
 use super::HostKind;
 use super::session::{Encoded, RESULT_BYTES_MAX, Session, encoded, too_large};
-use crate::engine::View as _;
 use crate::engine::wire::Wire;
 use crate::engine::{
     self, Client, Cursor, Entry, Keyspace, Kind, Look, ScanRange, Snapshot, Transaction, TransactionCursor, Value,
     Watch, WatchUpdate,
 };
+use crate::engine::{ColdRange, OnMiss};
 use crate::groups::is_string;
 use crate::protocol::{CursorOptions, Header, PAGE_BYTES, PageRequest, Position, Source, WatchPage};
 use crate::{Error, Result};
 
+/// Keys of a multi-get whose disk reads overlap.
+const LOADS_AT_ONCE: usize = 64;
 const ROWS_PER_YIELD: u64 = 1024;
 const WATCH_WAIT_MS_MAX: u64 = 60_000;
 
@@ -30,22 +32,41 @@ pub enum View<'a> {
 }
 
 impl View<'_> {
-    pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> engine::Result<Option<Value>> {
+    /// Suspends the calling task while the value is read from the disk, except in a transaction.
+    pub async fn get(&self, session: &Session, keyspace: Keyspace, key: &[u8]) -> engine::Result<Option<Value>> {
+        engine::read_without_blocking(&*session.executor, |on_miss| self.read(keyspace, key, on_miss)).await
+    }
+
+    fn read(&self, keyspace: Keyspace, key: &[u8], on_miss: OnMiss) -> engine::Result<Option<Value>> {
         match self {
-            View::Latest(client) => client.get(keyspace, key),
-            View::Replica(client) => client.get(keyspace, key),
-            View::Snapshot(client, snapshot) => client.get_at(snapshot, keyspace, key),
+            View::Latest(client) => client.reads(on_miss).get(keyspace, key),
+            View::Replica(client) => client.reads(on_miss).get(keyspace, key),
+            View::Snapshot(client, snapshot) => client.reads(on_miss).get_at(snapshot, keyspace, key),
             View::Transaction(tx) => tx.borrow_mut().get(keyspace, key),
         }
     }
 
-    pub fn multi_get(&self, session: &Session, keyspace: Keyspace, keys: &[&[u8]]) -> Encoded {
-        if let &View::Latest(client) | View::Replica(client) = self {
-            return View::Snapshot(client, Rc::new(client.view()?)).multi_get(session, keyspace, keys);
-        }
+    pub async fn multi_get(&self, session: &Session, keyspace: Keyspace, keys: &[&[u8]]) -> Encoded {
+        let at_once;
+        let view = match self {
+            &View::Latest(client) | View::Replica(client) => {
+                at_once = View::Snapshot(client, Rc::new(client.view()?));
+                &at_once
+            }
+            View::Snapshot(..) | View::Transaction(_) => self,
+        };
         let mut out = (keys.len() as u32).to_wire();
-        for key in keys {
-            session.admit_value(key, self.get(keyspace, key)?)?.encode(&mut out);
+        for (at, key) in keys.iter().enumerate() {
+            let value = match (view.read(keyspace, key, OnMiss::Fail), view) {
+                (Err(error), View::Snapshot(client, _)) if ColdRange::of(&error).is_some() => {
+                    client
+                        .load_keys(&*session.executor, keyspace, &keys[at..keys.len().min(at + LOADS_AT_ONCE)])
+                        .await?;
+                    view.get(session, keyspace, key).await?
+                }
+                (value, _) => value?,
+            };
+            session.admit_value(key, value)?.encode(&mut out);
             if out.len() > RESULT_BYTES_MAX {
                 return Err(too_large(out.len()));
             }
@@ -54,11 +75,13 @@ impl View<'_> {
     }
 
     pub fn kind_of(&self, keyspace: Keyspace, key: &[u8]) -> engine::Result<Option<Kind>> {
-        let kind = |look: &Look<'_>| Ok(look.value(keyspace, key)?.map(|value| value.kind));
+        let kind = |look: &Look<'_>| look.kind(keyspace, key);
         match self {
             View::Latest(client) => client.look(key, kind)?,
             View::Snapshot(client, snapshot) => client.look_at(snapshot, key, kind)?,
-            View::Replica(_) | View::Transaction(_) => Ok(self.get(keyspace, key)?.map(|value| value.kind)),
+            View::Replica(_) | View::Transaction(_) => {
+                Ok(self.read(keyspace, key, OnMiss::Wait)?.map(|value| value.kind))
+            }
         }
     }
 }

@@ -49,6 +49,12 @@ pub enum Canary {
     ForgetRangeDelete,
     /// Compaction drops pages of live collections (`tests/sim/planted.rs`).
     DropLivePages,
+    /// Garbage collection keeps only the values of the newest versions, although a snapshot reads
+    /// an older one (`tests/sim/large_values.rs`).
+    DropSnapshotValues,
+    /// Garbage collection removes its inputs before the manifest lists its output
+    /// (`tests/sim/large_values.rs`).
+    RemoveValuesEarly,
     /// A commit may survive a crash without the earlier commits that it depends on, on a shard to
     /// which it wrote nothing (`tests/sim/planted.rs`).
     OutliveDependency,

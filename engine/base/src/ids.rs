@@ -142,6 +142,9 @@ impl Kind {
     pub const BYTES: Kind = Kind(0);
     /// This kind and those above it are collections (`collection/`).
     pub const FIRST_COLLECTION: Kind = Kind(0x80);
+    /// In an SSTable, stands for plain bytes that are in a value table. No read returns it.
+    #[doc(hidden)]
+    pub const REFERENCE: Kind = Kind(0xfe);
     /// Plain bytes that are stored in pieces (`collection/pieces.rs`). Reads return them as
     /// [`Kind::BYTES`], except for reads that are documented to return the stored form.
     pub const PIECES: Kind = Kind(0xff);

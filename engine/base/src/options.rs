@@ -152,6 +152,37 @@ pub struct Options {
     /// Let scans, counts and backups omit the keys of a damaged block, instead of failing with
     /// [`Error::Corrupt`]. Default: `false`.
     pub skip_damaged_blocks: bool,
+    #[doc(hidden)]
+    pub limits: StorageLimits,
+}
+
+/// Limits that follow from the machine. Tests lower them.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct StorageLimits {
+    /// Bytes of memory that the process and its page cache may use. Zero until it is known.
+    pub machine_memory: u64,
+    /// Tables of all shards. Each is a mapping, and `vm.max_map_count` is usually 65,530.
+    pub tables: u64,
+    /// Bytes of one shard's tables. Half of them may be garbage.
+    pub shard_bytes: u64,
+    /// Bytes of all tables, which share an address space of 128 TiB.
+    pub total_bytes: u64,
+    /// Bytes of indexes and filters that an open reads, so that its time hardly depends on the size
+    /// of the database.
+    pub index_bytes_at_open: u64,
+}
+
+impl Default for StorageLimits {
+    fn default() -> StorageLimits {
+        StorageLimits {
+            machine_memory: 0,
+            tables: 60_000,
+            shard_bytes: 8 << 40,
+            total_bytes: 96 << 40,
+            index_bytes_at_open: 32 << 20,
+        }
+    }
 }
 
 impl Default for Options {
@@ -173,6 +204,7 @@ impl Default for Options {
             compression: Compression::default(),
             encryption_key: None,
             skip_damaged_blocks: false,
+            limits: StorageLimits::default(),
         }
     }
 }
@@ -184,6 +216,9 @@ impl Options {
     pub fn fitted(&self, shards: u16, available_bytes: u64) -> Options {
         let memory = self.memory.unwrap_or(available_bytes / 2);
         let mut fitted = Options { memory: Some(memory), ..self.clone() };
+        if self.limits.machine_memory == 0 {
+            fitted.limits.machine_memory = available_bytes;
+        }
         if self.memtable_bytes == 0 {
             let share = memory / (u64::from(shards.max(1)) * MEMTABLES_PER_SHARD);
             fitted.memtable_bytes = share.clamp(MEMTABLE_BYTES_FITTED_MIN, MEMTABLE_BYTES);
@@ -203,9 +238,20 @@ impl Options {
     /// evicted blocks.
     #[doc(hidden)]
     pub fn block_cache_bytes(&self, shards: u16) -> u64 {
-        let share = self.memory.unwrap_or(MEMORY_MIN) / u64::from(self.shards.unwrap_or(shards).max(1));
+        let share = self.memory_of_shard(shards);
         (share.saturating_sub(self.memtable_bytes.saturating_mul(MEMTABLES_PER_SHARD)) / 2)
             .max(share / MEMTABLES_PER_SHARD)
+    }
+
+    /// Returns the memory for copies of one shard's indexes and filters. Without a copy, a read may
+    /// block on a page of them.
+    #[doc(hidden)]
+    pub fn index_bytes(&self, shards: u16) -> u64 {
+        self.memory_of_shard(shards) / 4
+    }
+
+    fn memory_of_shard(&self, shards: u16) -> u64 {
+        self.memory.unwrap_or(MEMORY_MIN) / u64::from(self.shards.unwrap_or(shards).max(1))
     }
 
     /// Returns the shard count of a new database if the process may use `processors` processors.

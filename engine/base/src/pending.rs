@@ -354,6 +354,20 @@ impl<T> Pending<T> {
 }
 
 impl<T: Send + 'static> Pending<T> {
+    /// Passes a successful result to `f`, which completes the returned `Pending`, possibly later.
+    #[doc(hidden)]
+    pub fn then_with<U: Send + 'static>(
+        mut self,
+        f: impl FnOnce(T, Completer<U>, &mut Wakes) + Send + 'static,
+    ) -> Pending<U> {
+        let (completer, mapped) = pending(self.helper.take());
+        self.on_ready_among(move |result, wakes| match result {
+            Ok(result) => f(result, completer, wakes),
+            Err(error) => completer.complete_with(Err(error), wakes),
+        });
+        mapped
+    }
+
     /// Maps a successful result with `f`. Errors pass through.
     pub fn then<U: Send + 'static>(self, f: impl FnOnce(T) -> Result<U> + Send + 'static) -> Pending<U> {
         let will_retry = self.will_retry;

@@ -198,6 +198,7 @@ mod tests {
         };
         let key = KeyBound::new(Keyspace::DEFAULT, b"k");
         let table = |id| TableMeta {
+            role: crate::manifest::TableRole::Keys,
             id,
             bytes: 8192,
             entries: 1,

@@ -189,6 +189,12 @@ pub fn seal(block: &mut [u8]) {
     block[CRC].copy_from_slice(&crc.to_le_bytes());
 }
 
+/// Gives a stored block that is not encrypted another identity, and writes its checksum.
+pub fn relabel(block: &mut [u8], id: BlockId) {
+    block[DB.start..NUMBER.end].copy_from_slice(&header(id, 0, 0)[DB.start..NUMBER.end]);
+    seal(block);
+}
+
 pub(super) fn verify_crc(block: &[u8]) -> Result<(), Damage> {
     let stored = u32_at(block, CRC).unwrap_or_default();
     let found = crc32fast::hash(block.get(LEN.start..).unwrap_or_default());

@@ -33,6 +33,7 @@ const TABLE: Range<usize> = DB.end..DB.end + 8;
 const HEADER_LEN: usize = TABLE.end;
 const GROUP_LEN: usize = 32;
 const BITS_PER_KEY: u64 = 10;
+const PRECISE_BITS_PER_KEY: u64 = 16;
 
 const _: () = assert!(HEADER_LEN == 32);
 const _: () = assert!(GROUP_LEN == SALTS.len() * 4);
@@ -73,7 +74,16 @@ pub struct BloomBuilder {
 
 impl BloomBuilder {
     pub fn new(keys: usize, db_id: u64, table_id: u64) -> BloomBuilder {
-        let groups = (keys as u64 * BITS_PER_KEY).div_ceil(GROUP_LEN as u64 * 8).max(1) as usize;
+        BloomBuilder::with_bits(keys, BITS_PER_KEY, db_id, table_id)
+    }
+
+    /// A filter with ten times fewer false positives, for keys beside which its size does not matter.
+    pub fn precise(keys: usize, db_id: u64, table_id: u64) -> BloomBuilder {
+        BloomBuilder::with_bits(keys, PRECISE_BITS_PER_KEY, db_id, table_id)
+    }
+
+    fn with_bits(keys: usize, bits_per_key: u64, db_id: u64, table_id: u64) -> BloomBuilder {
+        let groups = (keys as u64 * bits_per_key).div_ceil(GROUP_LEN as u64 * 8).max(1) as usize;
         BloomBuilder::empty(groups, db_id, table_id)
     }
 

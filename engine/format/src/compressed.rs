@@ -186,6 +186,11 @@ fn decompress_into(codec: u32, compressed: &[u8], out: &mut [u8]) -> Result<Opti
 pub struct DecompressedBlock(Arc<[u8]>);
 
 impl DecompressedBlock {
+    /// Copies a block that is not compressed.
+    pub fn copy_of(block: BlockRef<'_>) -> DecompressedBlock {
+        DecompressedBlock(block.bytes().into())
+    }
+
     #[inline]
     pub fn block(&self) -> BlockRef<'_> {
         BlockRef::reopen_from_header(&self.0).expect("the block was validated during decompression")

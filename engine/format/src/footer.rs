@@ -19,6 +19,8 @@
 //! filter, zero padding, and the footer at the last multiple of 4096. An uncompressed block starts
 //! at a multiple of 4096, after zero padding; a compressed block follows without padding.
 //!
+//! `flags` is 1 in a value table, and otherwise 0.
+//!
 //! In an encrypted table, `version` is 256 and everything from `flags` up to `crc` is an envelope.
 //! Index and filter are envelopes too, and all envelopes of the table have the footer's salt.
 
@@ -30,7 +32,7 @@ use corering_runtime::cipher::{Cipher, Decryptor, Encryptor, Purpose, TRAILER_LE
 use super::damage::Damage;
 use super::encrypted_record::{ENCRYPTED_VERSION, NOT_AUTHENTIC};
 use super::le::{u16_at, u32_at, u64_at};
-use super::manifest::{BOUND_LEN_MAX, KeyBound, TableMeta};
+use super::manifest::{BOUND_LEN_MAX, KeyBound, TableMeta, TableRole};
 
 const MAGIC: Range<usize> = 0..8;
 const VERSION: Range<usize> = MAGIC.end..MAGIC.end + 4;
@@ -128,6 +130,7 @@ impl Footer {
         let meta = &self.meta;
         let mut put =
             |range: Range<usize>, bytes: &[u8]| out[range.start..range.start + bytes.len()].copy_from_slice(bytes);
+        put(FLAGS, &u32::from(meta.has_values()).to_le_bytes());
         put(SHARD, &self.shard.0.to_le_bytes());
         put(BLOCKS, &self.blocks.to_le_bytes());
         for (range, number) in [
@@ -179,7 +182,7 @@ impl Footer {
         if read_u32(VERSION) != TABLE_VERSION {
             return Err(FooterFault::Version(read_u32(VERSION)));
         }
-        if read_u32(FLAGS) != 0 || read_u16(ZERO) != 0 {
+        if read_u32(FLAGS) > 1 || read_u16(ZERO) != 0 {
             return Err(damaged(FLAGS.start, format!("unknown flags {:#x}, {:#x}", read_u32(FLAGS), read_u16(ZERO))));
         }
         if read_u64(FILE_LEN) != file_len {
@@ -214,6 +217,7 @@ impl Footer {
         };
         let meta = TableMeta {
             id: read_u64(TABLE),
+            role: if read_u32(FLAGS) == 0 { TableRole::Keys } else { TableRole::Values },
             bytes: file_len,
             entries: read_u64(ENTRIES),
             keys: read_u64(KEYS),
@@ -257,6 +261,7 @@ mod tests {
             bloom: 0x2050..0x20a0,
             meta: TableMeta {
                 id: 5,
+                role: TableRole::Keys,
                 bytes: 0x4000,
                 entries: 10,
                 keys: 9,
@@ -305,6 +310,9 @@ mod tests {
         assert!(bytes[402..4092].iter().all(|byte| *byte == 0));
         assert_eq!(bytes[4092..], crc32fast::hash(&bytes[..4092]).to_le_bytes());
         assert_eq!(Footer::decode(&bytes, 0x4000), Ok(sample()));
+        let values = Footer { meta: TableMeta { role: TableRole::Values, ..sample().meta }, ..sample() };
+        assert_eq!(values.encode()[12..16], [1, 0, 0, 0]);
+        assert_eq!(Footer::decode(&values.encode(), 0x4000), Ok(values));
     }
 
     #[test]

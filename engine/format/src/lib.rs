@@ -45,3 +45,4 @@ mod set_backs;
 pub mod staged_load;
 pub mod superblock;
 pub mod table_index;
+pub mod value_reference;

@@ -11,11 +11,12 @@
 //!  | version | 0   | shard | db id | ring version | next file | replay from | max ts   | runs | runs …
 //! ```
 //!
-//! In version 2 only, the runs are followed by `writers u32`. Each writer is a database ID (u64)
+//! From version 2 on, the runs are followed by `writers u32`. Each writer is a database ID (u64)
 //! and a file number (u64). That database wrote the tables numbered below this number and not below
 //! the previous writer's.
 //!
-//! Run: `tables u32`, then its tables in key order. Table (its bounds: see [`KeyBound`]):
+//! Run: `tables u32`, then its tables in key order. In version 3, the highest bit of `tables` marks a
+//! run of value tables. Table (its bounds: see [`KeyBound`]):
 //!
 //! ```text
 //!  0    8       16        24     32        40       48       56             64          66        68          70        72
@@ -58,7 +59,11 @@ const T_UPPER_KS: Range<usize> = T_UPPER_LEN.end..T_UPPER_LEN.end + 2;
 const T_LEN: usize = T_UPPER_KS.end;
 
 /// The layout's version, raised when an older program could not read it.
-pub const MANIFEST_VERSION: u32 = 2;
+pub const MANIFEST_VERSION: u32 = 3;
+/// The version of a manifest without value tables.
+const VERSION_WITHOUT_VALUES: u32 = 2;
+/// Set in the table count of a run of value tables.
+const VALUE_RUN: u32 = 1 << 31;
 /// The version of a manifest whose tables were all written by its own database.
 const VERSION_WITHOUT_WRITERS: u32 = 1;
 /// A larger manifest is refused: it is rewritten in full at each flush, and its slots have this
@@ -99,11 +104,21 @@ fn truncate_key(key: &[u8]) -> &[u8] {
     &key[..key.len().min(BOUND_LEN_MAX)]
 }
 
+/// What a table holds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TableRole {
+    /// Versions of keys. It belongs to a sorted run.
+    Keys,
+    /// Large values, one in each block, which are found through [references](super::value_reference).
+    Values,
+}
+
 /// The metadata of a table, available without opening it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TableMeta {
     /// The file number within the shard, which determines the file name.
     pub id: u64,
+    pub role: TableRole,
     /// Length of its file.
     pub bytes: u64,
     /// The numbers of versions, distinct keys and tombstones.
@@ -123,6 +138,15 @@ impl TableMeta {
     #[inline]
     pub fn may_hold(&self, keyspace: Keyspace, key: &[u8]) -> bool {
         self.lower.cmp_key(keyspace, key).is_le() && self.upper.cmp_key(keyspace, key).is_ge()
+    }
+
+    pub fn has_values(&self) -> bool {
+        self.role == TableRole::Values
+    }
+
+    /// The bytes that the table takes in a manifest.
+    pub fn encoded_len(&self) -> usize {
+        T_LEN + self.lower.prefix.len() + self.upper.prefix.len()
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
@@ -146,7 +170,7 @@ impl TableMeta {
         out.extend_from_slice(&self.upper.prefix);
     }
 
-    fn decode(reader: &mut Reader<'_>) -> std::result::Result<TableMeta, Damage> {
+    fn decode(reader: &mut Reader<'_>, role: TableRole) -> std::result::Result<TableMeta, Damage> {
         let at = reader.at();
         let head = reader.take(T_LEN, "a table")?;
         let number = |range: Range<usize>| u64_at(head, range).expect("the length was checked");
@@ -165,6 +189,7 @@ impl TableMeta {
         }
         Ok(TableMeta {
             id: number(T_ID),
+            role,
             bytes: number(T_BYTES),
             entries: number(T_ENTRIES),
             keys: number(T_KEYS),
@@ -199,7 +224,8 @@ pub struct Manifest {
     pub replay_from: Lsn,
     /// The last commit that the tables cover.
     pub max_ts: CommitTs,
-    /// Newest first; the tables of a run are in key order and do not overlap.
+    /// Newest first; the tables of a run are in key order and do not overlap. Each value table is a
+    /// run of its own, whose position means nothing.
     pub runs: Vec<Vec<TableMeta>>,
     /// Empty unless the database was restored and still has tables from the backup.
     pub writers: Vec<ForeignWriter>,
@@ -229,7 +255,12 @@ impl Manifest {
     /// Encodes the manifest. Fails if it would exceed [`MANIFEST_LEN_MAX`].
     pub fn encode(&self) -> Result<Vec<u8>> {
         let mut out = vec![0; HEADER_LEN];
-        let version = if self.writers.is_empty() { VERSION_WITHOUT_WRITERS } else { MANIFEST_VERSION };
+        let has_values = |run: &Vec<TableMeta>| run.first().is_some_and(TableMeta::has_values);
+        let version = match (self.runs.iter().any(has_values), self.writers.is_empty()) {
+            (true, _) => MANIFEST_VERSION,
+            (false, false) => VERSION_WITHOUT_VALUES,
+            (false, true) => VERSION_WITHOUT_WRITERS,
+        };
         out[VERSION].copy_from_slice(&version.to_le_bytes());
         out[SHARD].copy_from_slice(&self.shard.0.to_le_bytes());
         out[DB].copy_from_slice(&self.db_id.to_le_bytes());
@@ -239,10 +270,10 @@ impl Manifest {
         out[MAX_TS].copy_from_slice(&self.max_ts.0.to_le_bytes());
         out[RUNS].copy_from_slice(&(self.runs.len() as u32).to_le_bytes());
         for run in &self.runs {
-            out.extend_from_slice(&(run.len() as u32).to_le_bytes());
+            out.extend_from_slice(&(run.len() as u32 | if has_values(run) { VALUE_RUN } else { 0 }).to_le_bytes());
             run.iter().for_each(|table| table.encode(&mut out));
         }
-        if version == MANIFEST_VERSION {
+        if version != VERSION_WITHOUT_WRITERS {
             out.extend_from_slice(&(self.writers.len() as u32).to_le_bytes());
             for ForeignWriter { db_id, below } in &self.writers {
                 out.extend_from_slice(&db_id.to_le_bytes());
@@ -268,7 +299,7 @@ impl Manifest {
         let head = reader.take(HEADER_LEN, "a manifest")?;
         let number = |range: Range<usize>| u64_at(head, range).expect("the length was checked");
         let version = u32_at(head, VERSION).expect("the length was checked");
-        if ![VERSION_WITHOUT_WRITERS, MANIFEST_VERSION].contains(&version) {
+        if !(VERSION_WITHOUT_WRITERS..=MANIFEST_VERSION).contains(&version) {
             return Err(Damage::new(
                 VERSION.start,
                 format!("a manifest of version {version}; this program reads {MANIFEST_VERSION}"),
@@ -283,11 +314,14 @@ impl Manifest {
         let run_count = u32_at(head, RUNS).expect("the length was checked");
         let mut runs = Vec::new();
         for _ in 0..run_count {
-            let table_count = reader.u32("a run")?;
+            let (table_count, role) = match reader.u32("a run")? {
+                count if count > VALUE_RUN && version == MANIFEST_VERSION => (count - VALUE_RUN, TableRole::Values),
+                count => (count, TableRole::Keys),
+            };
             let mut run: Vec<TableMeta> = Vec::new();
             for _ in 0..table_count {
                 let at = reader.at();
-                let table = TableMeta::decode(&mut reader)?;
+                let table = TableMeta::decode(&mut reader, role)?;
                 if run.last().is_some_and(|before| before.upper > table.lower) {
                     return Err(Damage::new(at, format!("table {} overlaps the one before it in its run", table.id)));
                 }
@@ -296,7 +330,7 @@ impl Manifest {
             runs.push(run);
         }
         let mut writers = Vec::new();
-        if version == MANIFEST_VERSION {
+        if version != VERSION_WITHOUT_WRITERS {
             for _ in 0..reader.u32("the writers of tables")? {
                 let writer = reader.take(16, "a writer of tables")?;
                 let field = |range| u64_at(writer, range).expect("the length was checked");

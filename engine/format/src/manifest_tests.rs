@@ -5,6 +5,7 @@ use super::*;
 fn table(id: u64, lower: &[u8], upper: &[u8]) -> TableMeta {
     TableMeta {
         id,
+        role: TableRole::Keys,
         bytes: 8192,
         entries: 10,
         keys: 9,
@@ -139,4 +140,18 @@ fn golden_bytes_of_tables_that_other_databases_wrote() {
     assert_eq!([4, 12, 20, 28].map(|offset| numbers(at + offset)), [3, 4, 2, 9]);
     assert_eq!(Manifest::decode(&bytes), Ok(manifest.clone()));
     assert_eq!([3, 4, 8, 9].map(|id| manifest.writer_of(id)), [3, 2, 2, manifest.db_id]);
+}
+
+#[test]
+fn golden_bytes_of_a_value_table() {
+    let keys = Manifest { runs: vec![vec![table(5, b"a", b"bc")]], ..sample() };
+    let values =
+        Manifest { runs: vec![vec![TableMeta { role: TableRole::Values, ..table(5, b"a", b"bc") }]], ..sample() };
+    let mut golden = keys.encode().unwrap();
+    (golden[0], golden[HEADER_LEN + 3]) = (3, 0x80);
+    golden.extend([0; 4]);
+    assert_eq!(values.encode().unwrap(), golden);
+    assert_eq!(Manifest::decode(&golden), Ok(values));
+    golden[0] = 2;
+    assert!(Manifest::decode(&golden).is_err());
 }

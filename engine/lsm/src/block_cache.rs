@@ -22,6 +22,9 @@ pub struct CacheBudget {
     max: u64,
     /// Bytes in use, including replaced caches that are still being read.
     used: AtomicU64,
+    /// Bytes of indexes and filters that were copied into memory, and their own limit.
+    index_bytes: AtomicU64,
+    index_bytes_max: u64,
     /// Bytes added since the last eviction.
     added: AtomicU64,
     exceeded: Event,
@@ -30,10 +33,18 @@ pub struct CacheBudget {
 }
 
 impl CacheBudget {
+    /// Sets the limit for copies of indexes and filters, which is apart from that for blocks.
+    #[must_use]
+    pub fn with_index_bytes(self, index_bytes_max: u64) -> CacheBudget {
+        CacheBudget { index_bytes_max, ..self }
+    }
+
     pub fn new(max: u64) -> CacheBudget {
         CacheBudget {
             max,
             used: AtomicU64::new(0),
+            index_bytes: AtomicU64::new(0),
+            index_bytes_max: max / 2,
             added: AtomicU64::new(0),
             exceeded: Event::default(),
             evictor: None,
@@ -69,6 +80,18 @@ impl CacheBudget {
                 Some(_) => {}
             }
         }
+    }
+}
+
+/// The share of one table's index and filter in a [`CacheBudget`], until it is dropped.
+pub(super) struct IndexReservation {
+    budget: Arc<CacheBudget>,
+    bytes: u64,
+}
+
+impl Drop for IndexReservation {
+    fn drop(&mut self) {
+        self.budget.index_bytes.fetch_sub(self.bytes, Relaxed);
     }
 }
 
@@ -130,6 +153,14 @@ impl BlockCache {
         self.budget.get_or_init(|| Arc::clone(budget));
     }
 
+    /// Reserves memory for a copy of the table's index and filter, if the budget allows.
+    pub(super) fn reserve_for_index(&self, bytes: u64) -> Option<IndexReservation> {
+        let budget = self.budget.get()?;
+        let add = |used: u64| Some(used + bytes).filter(|used| *used <= budget.index_bytes_max);
+        budget.index_bytes.fetch_update(Relaxed, Relaxed, add).ok()?;
+        Some(IndexReservation { budget: Arc::clone(budget), bytes })
+    }
+
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Relaxed)
     }
@@ -170,7 +201,12 @@ impl BlockCache {
     /// full scan evicts nothing.
     pub fn admits_from_scan(&self, number: usize) -> bool {
         let has_capacity = self.budget.get().is_some_and(|budget| budget.used() < budget.max - budget.max / 8);
-        has_capacity && self.slot_or_insert(number).is_referenced.swap(true, Relaxed)
+        has_capacity && self.record_uncached_read(number)
+    }
+
+    /// Records a read of a block that is not cached. Returns whether it was read before.
+    pub(super) fn record_uncached_read(&self, number: usize) -> bool {
+        self.budget.get().is_some() && self.slot_or_insert(number).is_referenced.swap(true, Relaxed)
     }
 
     fn slot_or_insert(&self, number: usize) -> &Slot {

@@ -6,10 +6,12 @@
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_format::block::{EntryRef, Op};
+use corering_runtime::OnMiss;
 
 use super::file::Table;
 use super::memtable::Memtable;
 use super::read_state::ReadState;
+use super::table_set::Run;
 
 /// This many slots of a memtable's hash index count as one block.
 const SLOTS_PER_BLOCK: usize = 64;
@@ -35,7 +37,7 @@ impl<'a> BlockSampler<'a> {
             sources.push((blocks, BlockSource::Memtable(memtable)));
             blocks += memtable.slot_count().div_ceil(SLOTS_PER_BLOCK);
         }
-        for table in state.tables.tables() {
+        for table in state.tables.runs().iter().flat_map(Run::tables) {
             if !(table.meta().lower.keyspace..=table.meta().upper.keyspace).contains(&keyspace) || table.is_gap() {
                 continue;
             }
@@ -62,7 +64,7 @@ impl<'a> BlockSampler<'a> {
             if entry.keyspace == self.keyspace
                 && entry.op != Op::Delete
                 && accepts(&entry)
-                && self.state.get(entry.keyspace, entry.key, CommitTs::MAX)?.version() == Some(entry.ts)
+                && self.state.version(entry.keyspace, entry.key, CommitTs::MAX)? == Some(entry.ts)
             {
                 visit(entry);
             }
@@ -75,7 +77,7 @@ impl<'a> BlockSampler<'a> {
             }
             BlockSource::Table { table, first } => {
                 let number = first + block - before;
-                let block = table.block_at(table.block_handle(number)?, number)?;
+                let block = table.block_at(table.block_handle(number)?, number, OnMiss::Wait)?;
                 (0..block.count()).filter_map(|index| block.entry(index)).try_for_each(offer)
             }
         }

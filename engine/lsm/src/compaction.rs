@@ -8,7 +8,6 @@
 //! manifest lists.
 
 use std::cell::Cell;
-use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,14 +23,15 @@ use corering_format::manifest::TableMeta;
 use corering_format::range_tombstone::RANGE_TOMBSTONES;
 use corering_runtime::{Executor, Fs};
 
+pub use super::compaction_picker::{CompactionJob, CompactionLimits, count_runs, pick_compaction};
 use super::gap::{Gap, coalesce_gaps};
 use super::memtable::Memtable;
 use super::merge::{Direction, MergePicker, Positioned};
 use super::range_tombstones::{RangeTombstones, StoredTombstones};
-use super::run_builder::RunBuilder;
+use super::run_builder::{RunBuilder, RunLayout};
 use super::sorted::SortStep;
 use super::source::{Cursor, Source, trusted_cursor_count};
-use super::table_set::{Run, TableSet};
+use super::table_set::Run;
 
 /// Target SSTable size. A table ends with the first key at which it reaches this size.
 pub const TABLE_BYTES: u64 = 64 << 20;
@@ -75,12 +75,16 @@ pub enum WriteExtent {
 #[derive(Default, Debug)]
 pub struct RunOutput {
     pub tables: Vec<TableMeta>,
+    /// The value tables that `tables` refer to, besides those of the sources.
+    pub value_tables: Vec<TableMeta>,
+    /// The keys that were left out because their large values are unreadable.
+    pub lost_values: Vec<Gap>,
     /// Key ranges that could not be read. Their versions from newer sources were written; those
     /// from older sources were not.
     pub gaps: Vec<Gap>,
     /// The last key processed, if the output stopped before the end of the sources.
     pub resume_after: Option<(Keyspace, Vec<u8>)>,
-    /// See [`TableSet::dropped_tombstones`].
+    /// See [`TableSet::dropped_tombstones`](super::table_set::TableSet::dropped_tombstones).
     pub dropped_tombstones: CommitTs,
 }
 
@@ -198,7 +202,17 @@ impl Retention<'_> {
 
 /// Merges the sources (newest first) into a sorted run. The output is empty if no version is kept.
 pub async fn write_run(sources: &[Source], target: RunTarget<'_>, retention: &Retention<'_>) -> Result<RunOutput> {
-    let mut run = RunBuilder::new(target);
+    write_run_as(sources, target, retention, RunLayout::default()).await
+}
+
+/// Like [`write_run`], with a choice of where large values go.
+pub async fn write_run_as<'a>(
+    sources: &[Source],
+    target: RunTarget<'a>,
+    retention: &Retention<'_>,
+    layout: RunLayout<'a>,
+) -> Result<RunOutput> {
+    let mut run = RunBuilder::with_layout(target, layout);
     let written = write_tables(sources, &mut run, retention).await;
     if written.is_err() {
         run.discard();
@@ -258,9 +272,8 @@ async fn write_tables(sources: &[Source], run: &mut RunBuilder<'_>, retention: &
                     entry.op = Op::Delete;
                 }
                 written = entry.encoded_len();
-                let table = run.table()?;
-                if !table.try_add(&entry) {
-                    table.add(&entry, true).await?;
+                if !run.try_add(&entry)? {
+                    run.add(&entry, true).await?;
                 }
             }
         } else if is_wanted {
@@ -279,7 +292,7 @@ async fn write_tables(sources: &[Source], run: &mut RunBuilder<'_>, retention: &
                 if is_partial && version.is_dead {
                     entry.op = Op::Delete;
                 }
-                run.table()?.add(&entry, at == 0).await?;
+                run.add(&entry, at == 0).await?;
                 if yielder.is_due(entry.encoded_len()) {
                     yielder.yield_now().await;
                     progress.map_or(Ok(()), Progress::check_cancelled)?;
@@ -308,6 +321,8 @@ async fn write_tables(sources: &[Source], run: &mut RunBuilder<'_>, retention: &
         }
     }
     output.tables = run.finish().await?;
+    output.value_tables = run.take_value_tables();
+    output.lost_values = std::mem::take(&mut run.lost_values);
     if has_gaps {
         let gaps = cursors.iter().flat_map(|cursor| cursor.gaps().iter().cloned());
         let part = |gap: Gap| {
@@ -485,118 +500,6 @@ impl KeyVersions {
         }
         Ok(())
     }
-}
-
-/// Compaction triggers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct CompactionLimits {
-    /// Maximum number of sorted runs. Each run costs every lookup of an absent key one bloom filter
-    /// probe.
-    pub runs_max: usize,
-    /// Minimum size of a run, as a multiple of all newer runs together.
-    pub ratio_min: u64,
-}
-
-impl Default for CompactionLimits {
-    fn default() -> CompactionLimits {
-        CompactionLimits { runs_max: 6, ratio_min: 0 }
-    }
-}
-
-impl CompactionLimits {
-    /// For scan workloads: a scan seeks in every run and skips the versions there that newer runs
-    /// replaced. Write amplification is 9 instead of 7 over 2000 flushes. Over 50 flushes in a
-    /// database of four memtables it is 3 instead of 1.6, with half as many runs.
-    pub const SCANNED: CompactionLimits = CompactionLimits { runs_max: 6, ratio_min: 2 };
-
-    /// Full compaction: all runs are compacted, and a single run is rewritten.
-    pub const FULL: CompactionLimits = CompactionLimits { runs_max: 0, ratio_min: 0 };
-}
-
-/// Adjacent runs to compact into one.
-#[derive(Clone)]
-pub struct CompactionJob {
-    /// Newest first; see [`TableSet::with_compacted`].
-    pub runs: Vec<Run>,
-    /// The job includes the oldest run; see [`Retention::bottommost`].
-    pub bottommost: bool,
-    pub bytes: u64,
-}
-
-impl CompactionJob {
-    pub fn sources(&self) -> Vec<Source> {
-        self.runs.iter().cloned().map(Source::Run).collect()
-    }
-}
-
-/// Picks the newest runs for compaction if the limits are exceeded (size-tiered). Small, new runs
-/// are compacted often, and large, old ones rarely.
-pub fn pick_compaction(tables: &TableSet, limits: CompactionLimits) -> Option<CompactionJob> {
-    let runs = tables.runs();
-    let groups = group_with_gaps(runs);
-    let sizes: Vec<u64> = groups.iter().map(|group| runs[group.clone()].iter().map(Run::bytes).sum()).collect();
-    let chosen = pick_sizes(&sizes, limits)?;
-    let span = groups[chosen.start].start..groups[chosen.end - 1].end;
-    Some(CompactionJob {
-        runs: runs[span.clone()].to_vec(),
-        bottommost: span.end == runs.len(),
-        bytes: sizes[chosen].iter().sum(),
-    })
-}
-
-/// The number of runs that count towards [`CompactionLimits`].
-pub fn count_runs(tables: &TableSet) -> usize {
-    group_with_gaps(tables.runs()).len()
-}
-
-/// Groups each run with the gap runs that follow it. A compaction outputs as many gap runs as it
-/// reads, so counting them could trigger compactions endlessly.
-fn group_with_gaps(runs: &[Run]) -> Vec<Range<usize>> {
-    let mut groups: Vec<Range<usize>> = Vec::new();
-    for (at, run) in runs.iter().enumerate() {
-        match groups.last_mut() {
-            Some(group) if run.is_gap() || runs[group.clone()].iter().all(Run::is_gap) => group.end = at + 1,
-            _ => groups.push(at..at + 1),
-        }
-    }
-    groups
-}
-
-/// Chosen by experiment: with six runs and ratios of 1, 2 and 4, write amplification over 2000
-/// flushes is 13, 7 and 9.
-const OLDER_RATIO: u128 = 2;
-
-/// The rule of `pick_compaction`, applied to run sizes in bytes.
-fn pick_sizes(sizes: &[u64], limits: CompactionLimits) -> Option<Range<usize>> {
-    match limits.runs_max {
-        0 => (!sizes.is_empty()).then_some(0..sizes.len()),
-        many if sizes.len() > many => pick_by_run_count(sizes),
-        _ => pick_by_size_ratio(sizes, limits.ratio_min),
-    }
-}
-
-/// Picks up to the last run that is too small relative to all newer runs.
-fn pick_by_size_ratio(sizes: &[u64], ratio_min: u64) -> Option<Range<usize>> {
-    let (mut newer, mut end) = (0, 0);
-    for (i, run) in sizes.iter().enumerate() {
-        if u128::from(*run) < newer * u128::from(ratio_min) {
-            end = i + 1;
-        }
-        newer += u128::from(*run);
-    }
-    (end > 0).then_some(0..end)
-}
-
-/// Picks the runs before the first that is at least twice as large as all newer runs together.
-fn pick_by_run_count(sizes: &[u64]) -> Option<Range<usize>> {
-    let mut bytes = u128::from(sizes[0]);
-    for (i, run) in sizes.iter().enumerate().skip(1) {
-        if i >= 2 && u128::from(*run) >= bytes * OLDER_RATIO {
-            return Some(0..i);
-        }
-        bytes += u128::from(*run);
-    }
-    Some(0..sizes.len())
 }
 
 #[cfg(test)]

@@ -6,8 +6,10 @@ use corering_base::now::Now;
 use corering_runtime::UNSYNCED_MAX;
 
 use super::*;
+use crate::compaction_picker::pick_sizes;
 use crate::memtable::{KeyOrder, MemWriter};
 use crate::node::NewVersion;
+use crate::table_set::TableSet;
 use crate::testing::{TableFixture, keep_all};
 
 /// A key, a commit, and a value with its expiry, or `None` for a tombstone.

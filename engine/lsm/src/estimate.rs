@@ -10,6 +10,7 @@ use std::sync::Arc;
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_base::value::ValueRef;
+use corering_format::value_reference::is_reference;
 
 use super::Lookup;
 use super::file::{ReadPurpose, Table};
@@ -52,7 +53,7 @@ pub fn sample_range(
     let (mut memtables, mut tables) = (Vec::new(), Vec::new());
     for (shard, (state, at)) in shards.iter().enumerate() {
         memtables.extend(state.memtables(*at).map(|memtable| (shard, memtable)));
-        for table in state.tables.runs().iter().flat_map(|run| run.tables()) {
+        for table in state.tables.tables() {
             tables.extend(blocks_between(table, start, end)?.map(|blocks| (shard, table, blocks)));
         }
     }
@@ -194,7 +195,9 @@ impl Round<'_> {
             let block = block.block();
             let mut sample = [0.0; 2];
             for entries in strata(0..block.count(), block.count().div_ceil(ENTRIES_PER_BLOCK).max(1)) {
-                let Some(entry) = block.entry(entries.start + self.draw(entries.len())) else { continue };
+                // A large value counts where it is stored.
+                let entry = block.entry(entries.start + self.draw(entries.len()));
+                let Some(entry) = entry.filter(|entry| !is_reference(&entry.op)) else { continue };
                 let size = self.size_of(shard, (entry.keyspace, entry.key), entry.ts)?;
                 sample.iter_mut().zip(size).for_each(|(sum, amount)| *sum += amount * entries.len() as f64);
             }

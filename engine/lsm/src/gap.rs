@@ -18,7 +18,7 @@ use corering_base::ids::{CommitTs, Keyspace};
 use corering_format::bloom;
 use corering_format::bloom::{BloomBuilder, BloomRef};
 use corering_format::lost_keys::LostKeys;
-use corering_format::manifest::{KeyBound, TableMeta};
+use corering_format::manifest::{KeyBound, TableMeta, TableRole};
 use corering_format::range_tombstone::{RANGE_TOMBSTONES, RangeTombstone};
 use corering_format::table_index::{BlockHandle, IndexBuilder};
 use corering_runtime::{Executor, Fs};
@@ -108,6 +108,12 @@ impl Gap {
     pub(super) fn from_older_versions(table: &Arc<Table>, key: (Keyspace, Vec<u8>)) -> Gap {
         let source = SourceTable(Some(Arc::clone(table)));
         Gap { lower: key.clone(), upper: key, newest: table.meta().max_ts, has_newest: false, source }
+    }
+
+    /// The gap of one version whose value is unreadable. `table` has that value, if any has.
+    pub(super) fn from_value(table: Option<&Arc<Table>>, key: (Keyspace, Vec<u8>), version: CommitTs) -> Gap {
+        let source = SourceTable(table.cloned());
+        Gap { lower: key.clone(), upper: key, newest: version, has_newest: true, source }
     }
 
     /// Whether range tombstones were lost. They share no block with other keys.
@@ -287,6 +293,7 @@ async fn write_with_block(
     };
     let meta = TableMeta {
         id,
+        role: TableRole::Keys,
         bytes: 0,
         entries: 0,
         keys: 0,

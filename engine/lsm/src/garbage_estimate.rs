@@ -13,6 +13,7 @@ use super::Lookup;
 use super::file::{ReadPurpose, Table};
 use super::read_state::ReadState;
 use super::table_set::Run;
+use super::value_gc::survey_values;
 
 /// Entries sampled per run, evenly spread over its bytes.
 const SAMPLES: u64 = 48;
@@ -40,6 +41,9 @@ pub fn estimate_garbage(state: &Arc<ReadState>, snapshots: &[CommitTs], now: &No
         estimate.bytes += bytes;
         estimate.garbage += bytes / SAMPLES * garbage;
     }
+    let values = survey_values(state, snapshots, now);
+    estimate.bytes += values.bytes;
+    estimate.garbage += values.unreferenced + values.obsolete + values.obsolete_in_memory;
     Ok(estimate)
 }
 
@@ -89,7 +93,7 @@ fn is_garbage(entry: &EntryRef<'_>, state: &ReadState, snapshots: &[CommitTs], n
 }
 
 fn is_visible(entry: &EntryRef<'_>, at: CommitTs, state: &ReadState, now: &Now) -> Result<bool> {
-    if state.get(entry.keyspace, entry.key, at)?.version() != Some(entry.ts) {
+    if state.version(entry.keyspace, entry.key, at)? != Some(entry.ts) {
         return Ok(false);
     }
     // Pages are never deleted individually, so a page is live only while its collection is.

@@ -7,10 +7,12 @@
 
 mod arena;
 pub mod block_cache;
+mod block_reads;
 pub mod block_sample;
 mod buffered_writer;
 pub mod collection;
 pub mod compaction;
+mod compaction_picker;
 pub mod deleted_ranges;
 pub mod estimate;
 mod fence;
@@ -33,11 +35,13 @@ mod point_lookup;
 mod position;
 pub mod range;
 pub mod range_tombstones;
+mod read_back;
 pub mod read_state;
 mod row_index;
 pub mod run_builder;
 pub mod sample;
 mod scan_window;
+mod sections;
 mod skiplist;
 mod skiplist_index;
 mod sorted;
@@ -48,6 +52,8 @@ pub mod table_set;
 mod testing;
 #[cfg(test)]
 mod tests;
+pub mod value_gc;
+pub mod value_tables;
 pub mod verify;
 pub mod writer;
 

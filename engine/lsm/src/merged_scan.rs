@@ -7,13 +7,14 @@
 use std::ops::{Bound, Deref};
 use std::sync::Arc;
 
-use corering_base::error::Result;
-use corering_base::ids::{CommitTs, Keyspace};
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Keyspace, Kind};
 use corering_base::now::Now;
 use corering_base::value::ValueRef;
 use corering_format::compressed::DecompressedBlock;
 
 use super::deleted_ranges::DeletedRangeIndex;
+use super::file::ReadPurpose;
 use super::merge::{Direction, MergePicker, Positioned};
 use super::position::Position;
 use super::range::Range;
@@ -21,6 +22,7 @@ use super::range_tombstones::RangeTombstones;
 use super::read_state::ReadState;
 use super::scan_window::ScanWindow;
 use super::source::{Cursor, trusted_cursor_count};
+use super::value_tables::{LoadedValue, ValueTables, is_reference};
 
 /// Returns whether a shard owns a key.
 pub type OwnershipFilter<'a> = Arc<dyn Fn(&[u8]) -> bool + Send + Sync + 'a>;
@@ -76,6 +78,14 @@ impl ShardCursor<'_> {
     }
 }
 
+/// Reads the value that a cursor's row refers to. `None` if the row has its value itself.
+fn read_value<'v>(source: &ShardCursor<'_>, values: &'v [(usize, ValueTables)]) -> Result<Option<LoadedValue<'v>>> {
+    static NONE: ValueTables = ValueTables::NONE;
+    let Some(position) = source.position().filter(|position| is_reference(&position.row().1)) else { return Ok(None) };
+    let values = values.iter().find(|(part, _)| *part == source.part).map_or(&NONE, |(_, values)| values);
+    values.read_in_order(position.keyspace, position.key(), position.row().1, ReadPurpose::Scan).map(Some)
+}
+
 /// The result of resolving a key with several versions.
 enum Resolution {
     /// This cursor has the visible version.
@@ -109,6 +119,10 @@ pub struct MergedScan<'a> {
     /// A row was unread since the last seek. While no cursor is selected, it is the first in the
     /// merge.
     has_unread: bool,
+    /// The value tables of the parts that have any.
+    values: Vec<(usize, ValueTables)>,
+    /// Large values that returned rows still borrow from.
+    loaded: Vec<DecompressedBlock>,
 }
 
 /// After this many consecutive tombstones, the scan looks for a known deleted range.
@@ -151,7 +165,11 @@ impl<'a> MergedScan<'a> {
         let mut cursors = Vec::with_capacity(parts.iter().map(|part| part.state.cursor_count_max()).sum());
         let mut window =
             parts.iter().any(|part| !part.state.range_tombstones.is_empty()).then(Box::<ScanWindow>::default);
+        let mut values = Vec::new();
         for (part, ScanPart { state, at, owns }) in parts.into_iter().enumerate() {
+            if !state.tables.values().is_empty() {
+                values.push((part, state.tables.values().clone()));
+            }
             window.iter_mut().for_each(|window| window.push(&state.range_tombstones, at));
             state.for_each_cursor(at, |mut cursor| {
                 cursor.skip_damaged_blocks();
@@ -185,6 +203,8 @@ impl<'a> MergedScan<'a> {
             ahead: Bound::Unbounded,
             deleted_ranges: None,
             has_unread: false,
+            values,
+            loaded: Vec::new(),
         })
     }
 
@@ -456,40 +476,82 @@ impl<'a> MergedScan<'a> {
     /// and affects only speed.
     #[inline(always)]
     pub fn next_expecting(&mut self, direction: Direction) -> Result<Option<(&[u8], ValueRef<'_>)>> {
-        // The paths join on the position, which the fast path has at hand. After a join on the
-        // cursor's index it would be looked up again.
-        let position = match self.advance_fast(direction) {
-            Some(next) => self.cursors[next].position(),
-            None => self.advance_to_position()?,
+        let next = match self.advance_fast(direction) {
+            None => self.advance()?,
+            next => next,
         };
-        Ok(position.map(Position::row))
+        let Some(next) = next else { return Ok(None) };
+        if self.is_at_reference(next) {
+            self.loaded.clear();
+            return self.row_with_value(next);
+        }
+        Ok(self.cursors[next].position().map(Position::row))
     }
 
-    #[inline(never)]
-    fn advance_to_position(&mut self) -> Result<Option<&Position>> {
-        Ok(self.advance()?.and_then(|next| self.cursors.get(next)?.position()))
+    /// Same as [`MergedScan::next`], but returns the reference in place of a large value.
+    #[inline]
+    pub fn next_stored(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
+        let next = match self.advance_fast(Direction::Forward) {
+            None => self.advance()?,
+            next => next,
+        };
+        Ok(next.and_then(|next| self.cursors[next].position()).map(Position::row))
     }
 
     /// Same as [`MergedScan::next`], but the bytes stay valid until [`MergedScan::release`].
     #[inline(always)]
     pub fn next_pinned(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
+        let Some(next) = self.advance_pinned()? else { return Ok(None) };
+        if self.is_at_reference(next) {
+            return self.row_with_value(next);
+        }
+        Ok(self.cursors[next].position().map(Position::row))
+    }
+
+    /// Combines [`MergedScan::next_stored`] and [`MergedScan::next_pinned`].
+    pub fn next_stored_pinned(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
+        Ok(self.advance_pinned()?.and_then(|next| self.cursors[next].position()).map(Position::row))
+    }
+
+    #[inline(always)]
+    fn advance_pinned(&mut self) -> Result<Option<usize>> {
         let next = match self.advance_fast(Direction::Forward) {
             None => self.advance()?,
             next => next,
         };
-        let Some(source) = next.and_then(|next| self.cursors.get_mut(next)) else { return Ok(None) };
-        if let Cursor::Run(run) = &source.cursor
+        if let Some(source) = next.and_then(|next| self.cursors.get_mut(next))
+            && let Cursor::Run(run) = &source.cursor
             && let Some(block) = run.owned_block()
             && source.pinned.last().is_none_or(|last| !std::ptr::eq(last.bytes(), block.bytes()))
         {
             source.pinned.push(block.clone());
         }
-        Ok(source.cursor.position().map(Position::row))
+        Ok(next)
+    }
+
+    #[inline(always)]
+    fn is_at_reference(&self, cursor: usize) -> bool {
+        self.cursors[cursor].position().is_some_and(|position| position.kind == Kind::REFERENCE)
+    }
+
+    /// The row of a cursor that is at a reference. If lost keys are skipped, the next readable row.
+    #[cold]
+    #[inline(never)]
+    fn row_with_value(&mut self, mut cursor: usize) -> Result<Option<(&[u8], ValueRef<'_>)>> {
+        while self.skips_gaps && matches!(read_value(&self.cursors[cursor], &self.values), Err(Error::Corrupt { .. })) {
+            let Some(next) = self.advance_pinned()? else { return Ok(None) };
+            cursor = next;
+        }
+        let source = &self.cursors[cursor];
+        let Some((key, stored)) = source.position().map(Position::row) else { return Ok(None) };
+        let loaded = read_value(source, &self.values)?;
+        Ok(Some((key, loaded.map_or(stored, |loaded| loaded.resolve_into(stored, &mut self.loaded)))))
     }
 
     /// Unpins the blocks of all rows returned so far.
     pub fn release(&mut self) {
         self.cursors.iter_mut().for_each(|source| source.pinned.clear());
+        self.loaded.clear();
     }
 
     /// The fast path of [`MergedScan::advance`], for most rows of a scan in `direction`, which is a

@@ -6,9 +6,11 @@
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_base::prefetch::prefetch;
+use corering_runtime::OnMiss;
 
 use super::Lookup;
-use super::file::{Table, prefetch_block_header};
+use super::block_reads::prefetch_block_header;
+use super::file::Table;
 use super::node::Node;
 use super::read_state::ReadState;
 
@@ -52,8 +54,23 @@ impl<'a> PendingGet<'a> {
     /// Same as [`ReadState::get`].
     #[inline]
     pub fn get(&self) -> Result<Lookup<'a>> {
+        self.state.tables.values().resolve(self.keyspace, self.key, self.get_stored(OnMiss::Wait)?, OnMiss::Wait)
+    }
+
+    /// Starts to read the key's value if that is in a value table. Errors are left to the get.
+    pub fn prefetch_value(&self, on_miss: OnMiss) {
+        if !self.state.tables.values().is_empty()
+            && let Ok(Lookup::Found(stored)) = self.get_stored(on_miss)
+        {
+            self.state.tables.values().prefetch(self.keyspace, self.key, stored);
+        }
+    }
+
+    /// Same as [`ReadState::get_stored`].
+    #[inline]
+    pub fn get_stored(&self, on_miss: OnMiss) -> Result<Lookup<'a>> {
         if !self.state.range_tombstones.is_empty() {
-            return self.get_unless_range_deleted();
+            return self.get_unless_range_deleted(on_miss);
         }
         if let KeyLocation::InMemory(0, node) = self.location
             && node.has_key(self.keyspace, self.key)
@@ -61,24 +78,25 @@ impl<'a> PendingGet<'a> {
         {
             return Ok(Lookup::from_op(version.ts(), version.op()));
         }
-        self.get_older()
+        self.get_older(on_miss)
     }
 
     #[inline(never)]
-    fn get_unless_range_deleted(&self) -> Result<Lookup<'a>> {
-        let found = self.get_older().or_else(|_| self.state.get_undeleted(self.keyspace, self.key, self.at))?;
+    fn get_unless_range_deleted(&self, on_miss: OnMiss) -> Result<Lookup<'a>> {
+        let found =
+            self.get_older(on_miss).or_else(|_| self.state.get_undeleted(self.keyspace, self.key, self.at, on_miss))?;
         Ok(self.state.range_tombstones.apply(self.keyspace, self.key, self.at, found))
     }
 
     #[inline(never)]
-    fn get_older(&self) -> Result<Lookup<'a>> {
+    fn get_older(&self, on_miss: OnMiss) -> Result<Lookup<'a>> {
         let PendingGet { state, keyspace, key, at, hash, location } = *self;
         let in_memory = state.get_in_memory(keyspace, key, hash, at);
         let found = match location {
             _ if in_memory != Lookup::Missing => in_memory,
             KeyLocation::InNoTable => return Ok(Lookup::Missing),
             KeyLocation::InTable(table, block) => {
-                table.get_in_block(block as usize, keyspace, key, Table::hash(keyspace, key), at)?
+                table.get_in_block(block as usize, keyspace, key, Table::hash(keyspace, key), at, on_miss)?
             }
             KeyLocation::Indexed(table) => {
                 table.get_indexed(keyspace, key, Table::hash(keyspace, key), at).unwrap_or(Lookup::Missing)
@@ -87,7 +105,7 @@ impl<'a> PendingGet<'a> {
         };
         match found {
             // The key is in another block, has only an older version here, or does not exist.
-            Lookup::Missing => state.tables.get(keyspace, key, at),
+            Lookup::Missing => state.tables.get_stored(keyspace, key, at, on_miss),
             found => Ok(found),
         }
     }

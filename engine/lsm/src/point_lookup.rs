@@ -7,7 +7,9 @@ use std::sync::atomic::Ordering;
 
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
-use corering_format::compressed::is_compressed;
+use corering_format::bloom::BloomRef;
+use corering_format::table_index::BlockHandle;
+use corering_runtime::OnMiss;
 
 use super::Lookup;
 use super::file::{Table, byte_range};
@@ -26,7 +28,20 @@ impl Table {
     /// The newest version at or before `at`. The key must be within the table's bounds; `hash` is
     /// its [`Table::hash`].
     pub fn get(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
-        if at < self.meta().min_ts || !self.may_hold(hash) {
+        self.look_up(keyspace, key, hash, at, OnMiss::Wait)
+    }
+
+    /// Same as [`Table::get`], with a choice of what a miss does.
+    #[inline]
+    pub(super) fn look_up(
+        &self,
+        keyspace: Keyspace,
+        key: &[u8],
+        hash: u64,
+        at: CommitTs,
+        on_miss: OnMiss,
+    ) -> Result<Lookup<'_>> {
+        if at < self.meta().min_ts || !self.filter_admits(hash, on_miss)? {
             return Ok(Lookup::Missing);
         }
         if let Some(found) = self.get_indexed(keyspace, key, hash, at) {
@@ -34,7 +49,13 @@ impl Table {
         }
         let number = self.search(keyspace, key, at)?;
         self.prefetch_block(number);
-        self.get_in_block(number, keyspace, key, hash, at)
+        self.get_in_block(number, keyspace, key, hash, at, on_miss)
+    }
+
+    /// Like [`Table::may_hold`], but loads the filter if needed.
+    #[inline(always)]
+    pub(super) fn filter_admits(&self, hash: u64, on_miss: OnMiss) -> Result<bool> {
+        Ok(BloomRef::reopen(self.sections(on_miss)?.bloom()).may_hold(hash))
     }
 
     /// Same as [`Table::get`], if the row index has the result. The key may be out of bounds.
@@ -57,29 +78,34 @@ impl Table {
         if let Some(found) = self.get_indexed(keyspace, key, hash, CommitTs::MAX) {
             return Some(found);
         }
-        let number = self.search(keyspace, key, CommitTs::MAX).ok()?;
-        if self.is_checked(number) { self.get_in_block(number, keyspace, key, hash, CommitTs::MAX).ok() } else { None }
+        let number = self.block_of(keyspace, key).filter(|number| self.is_mapped(*number))?;
+        self.get_in_block(number, keyspace, key, hash, CommitTs::MAX, OnMiss::Fail).ok()
     }
 
     /// Same as [`Table::get`], for a key that is probably present. It consults the bloom filter
     /// only to avoid reading or decompressing the block.
-    pub(super) fn get_likely(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
+    pub(super) fn get_likely(
+        &self,
+        keyspace: Keyspace,
+        key: &[u8],
+        hash: u64,
+        at: CommitTs,
+        on_miss: OnMiss,
+    ) -> Result<Lookup<'_>> {
+        self.sections(on_miss)?;
         let number = self.search(keyspace, key, at)?;
         self.prefetch_block(number);
         if !self.is_searchable(number) && !self.may_hold(hash) {
             return Ok(Lookup::Missing);
         }
-        self.get_in_block(number, keyspace, key, hash, at)
+        self.get_in_block(number, keyspace, key, hash, at, on_miss)
     }
 
     /// Whether a block is in memory, verified and not compressed.
     #[inline(always)]
     fn is_searchable(&self, number: usize) -> bool {
-        let is_plain = |handle| !is_compressed(self.stored_bytes(handle));
         self.cache().peek(number).is_some()
-            || (self.is_checked(number)
-                && !self.map.is_short_of_memory()
-                && self.fences.block_handle(number).is_some_and(is_plain))
+            || self.known_handle(number).is_some_and(|handle| self.is_in_place(handle, number))
     }
 
     /// Predicts the bloom filter's result from recent lookups.
@@ -103,19 +129,26 @@ impl Table {
         key: &[u8],
         hash: u64,
         at: CommitTs,
+        on_miss: OnMiss,
     ) -> Result<Lookup<'_>> {
-        let Some(handle) = self.fences.block_handle(number) else { return Ok(Lookup::Missing) };
+        let Some(handle) = self.known_handle(number) else { return Ok(Lookup::Missing) };
+        self.sample_residency(handle, number, hash);
+        if self.cache().peek(number).is_some() || self.is_in_place(handle, number) {
+            self.index_block_if_hot(handle, number)?;
+        }
+        let block = self.block_at(handle, number, on_miss)?;
+        let found = block.find(keyspace, key, hash, at).map_err(|e| self.damaged(handle.at, e))?;
+        Ok(found.map_or(Lookup::Missing, |entry| Lookup::from_op(entry.ts, entry.op)))
+    }
+
+    /// For some hashes, checks whether the block of a get is resident.
+    #[inline(always)]
+    pub(super) fn sample_residency(&self, handle: BlockHandle, number: usize, hash: u64) {
         if hash.is_multiple_of(MISS_SAMPLE_PERIOD)
             && self.cache().peek(number).is_none()
             && (hash.is_multiple_of(RESIDENCY_CHECK_PERIOD) || self.map.is_short_of_memory())
         {
             self.map.fetch_sampled(byte_range(handle));
         }
-        if self.is_searchable(number) {
-            self.index_block_if_hot(handle, number)?;
-        }
-        let block = self.block_at(handle, number)?;
-        let found = block.find(keyspace, key, hash, at).map_err(|e| self.damaged(handle.at, e))?;
-        Ok(found.map_or(Lookup::Missing, |entry| Lookup::from_op(entry.ts, entry.op)))
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
+use corering_runtime::OnMiss;
 
 use super::Lookup;
 use super::file::{ReadPurpose, Table};
@@ -36,7 +37,25 @@ impl ReadState {
     /// The newest version of the key at or before `at`, from any source.
     #[inline(always)]
     pub fn get(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Result<Lookup<'_>> {
-        self.get_hashed(keyspace, key, self.hash(keyspace, key), at)
+        self.look_up(keyspace, key, at, OnMiss::Wait)
+    }
+
+    /// Same as [`ReadState::get`], with a choice of what a miss does.
+    #[inline(always)]
+    pub fn look_up(&self, keyspace: Keyspace, key: &[u8], at: CommitTs, on_miss: OnMiss) -> Result<Lookup<'_>> {
+        self.find(keyspace, key, at, |hash| self.get_older_value(keyspace, key, hash, at, on_miss))
+    }
+
+    /// Like [`ReadState::look_up`], but returns the reference in place of a large value; see
+    /// [`ValueTables`](super::value_tables::ValueTables).
+    #[inline(always)]
+    pub fn get_stored(&self, keyspace: Keyspace, key: &[u8], at: CommitTs, on_miss: OnMiss) -> Result<Lookup<'_>> {
+        self.find(keyspace, key, at, |hash| self.get_older(keyspace, key, hash, at, on_miss))
+    }
+
+    /// The commit of the key's newest version at or before `at`. It reads no large value.
+    pub fn version(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Result<Option<CommitTs>> {
+        Ok(self.get_stored(keyspace, key, at, OnMiss::Wait)?.version())
     }
 
     /// The key's hash in the memtables.
@@ -49,18 +68,44 @@ impl ReadState {
         self.active.hash(keyspace, key)
     }
 
-    /// Same as `get`, given that hash.
+    /// Looks in the active memtable, and then calls `older` with that hash.
     #[inline(always)]
-    pub(super) fn get_hashed(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
+    fn find<'a>(
+        &'a self,
+        keyspace: Keyspace,
+        key: &[u8],
+        at: CommitTs,
+        older: impl FnOnce(u64) -> Result<Lookup<'a>>,
+    ) -> Result<Lookup<'a>> {
+        let hash = self.hash(keyspace, key);
         match self.active.get_hashed(keyspace, key, hash, at) {
-            Lookup::Missing => self.get_older(keyspace, key, hash, at),
+            Lookup::Missing => older(hash),
             found => Ok(self.range_tombstones.apply(keyspace, key, at, found)),
         }
     }
 
+    #[inline(never)]
+    fn get_older_value(
+        &self,
+        keyspace: Keyspace,
+        key: &[u8],
+        hash: u64,
+        at: CommitTs,
+        on_miss: OnMiss,
+    ) -> Result<Lookup<'_>> {
+        self.tables.values().resolve(keyspace, key, self.get_older(keyspace, key, hash, at, on_miss)?, on_miss)
+    }
+
     /// Continues a lookup that missed in the active memtable.
     #[inline(never)]
-    fn get_older(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
+    fn get_older(
+        &self,
+        keyspace: Keyspace,
+        key: &[u8],
+        hash: u64,
+        at: CommitTs,
+        on_miss: OnMiss,
+    ) -> Result<Lookup<'_>> {
         for table in &self.sealed {
             let found = table.get_hashed(keyspace, key, hash, at);
             if found != Lookup::Missing {
@@ -68,20 +113,27 @@ impl ReadState {
             }
         }
         if self.range_tombstones.is_empty() {
-            return self.tables.get(keyspace, key, at);
+            return self.tables.get_stored(keyspace, key, at, on_miss);
         }
-        let found = self.tables.get(keyspace, key, at).or_else(|_| self.get_undeleted(keyspace, key, at))?;
+        let found = self.tables.get_stored(keyspace, key, at, on_miss);
+        let found = found.or_else(|_| self.get_undeleted(keyspace, key, at, on_miss))?;
         Ok(self.range_tombstones.apply(keyspace, key, at, found))
     }
 
     /// Repeats a lookup in the tables that has failed, without those whose versions of the key a range
     /// tombstone deletes. Damage in them does not matter.
     #[cold]
-    pub(super) fn get_undeleted(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Result<Lookup<'_>> {
+    pub(super) fn get_undeleted(
+        &self,
+        keyspace: Keyspace,
+        key: &[u8],
+        at: CommitTs,
+        on_miss: OnMiss,
+    ) -> Result<Lookup<'_>> {
         let version = self.range_tombstones.deleted_at(keyspace, key, at);
         let tables = self.tables.runs().iter().flat_map(|run| run.tables_of(keyspace, key));
         for table in tables.filter(|table| table.meta().max_ts >= version) {
-            match table.get(keyspace, key, Table::hash(keyspace, key), at)? {
+            match table.look_up(keyspace, key, Table::hash(keyspace, key), at, on_miss)? {
                 Lookup::Missing => {}
                 found => return Ok(found),
             }
@@ -104,7 +156,7 @@ impl ReadState {
         Some(self.range_tombstones.apply(keyspace, key, CommitTs::MAX, found))
     }
 
-    /// Same as `get_hashed`, but searches only the memtables, and ignores range tombstones.
+    /// Same as `get`, given that hash, but searches only the memtables, and ignores range tombstones.
     pub(super) fn get_in_memory(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Lookup<'_> {
         let mut found = self.memtables(at).map(|table| table.get_hashed(keyspace, key, hash, at));
         found.find(|found| *found != Lookup::Missing).unwrap_or(Lookup::Missing)

@@ -17,9 +17,11 @@ use corering_base::prefetch::{CACHE_LINE, prefetch, prefetch_lines};
 use corering_format::block::{Entries, EntryRef};
 use corering_format::bloom;
 use corering_format::table_index::BlockHandle;
+use corering_runtime::OnMiss;
 
 use super::arena::{ADDRESS_BITS, Chunk};
-use super::file::{Table, prefetch_entries};
+use super::block_reads::prefetch_entries;
+use super::file::Table;
 
 const SLOTS: usize = 7;
 /// At this load, 2 % of the keys find their bucket full and stay unindexed.
@@ -68,7 +70,7 @@ impl Table {
     pub(super) fn index_block_if_hot(&self, handle: BlockHandle, number: usize) -> Result<()> {
         let index = self.cache().record_warm_get(self.meta().keys, self.block_count());
         let Some(index) = index.filter(|index| index.claim_block(number)) else { return Ok(()) };
-        let entries = self.block_at(handle, number)?.entries();
+        let entries = self.block_at(handle, number, OnMiss::Wait)?.entries();
         prefetch_entries(entries);
         let first = entries.get(0).map(|first| (first.keyspace, first.key));
         let continued = first.filter(|(keyspace, key)| number > 0 && self.may_end_with(number - 1, *keyspace, key));

@@ -7,6 +7,7 @@
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_format::block::EntryRef;
+use corering_runtime::OnMiss;
 
 use super::file::Table;
 use super::memtable::Memtable;
@@ -85,7 +86,7 @@ impl<'a> KeySampler<'a> {
             let Some(found) = source.version_at(slot - begin)? else { continue };
             let (state, at) = self.shards[*shard];
             if found.keyspace == self.keyspace
-                && state.get(found.keyspace, found.key, at)?.version() == Some(found.ts)
+                && state.version(found.keyspace, found.key, at)? == Some(found.ts)
                 && accepts(*shard, &found)
             {
                 return Ok(Some(found.key));
@@ -101,7 +102,7 @@ impl<'a> SampleSource<'a> {
             SampleSource::Memtable(memtable) => Ok(memtable.newest_at(slot as usize)),
             SampleSource::Table { table, first, per_block } => {
                 let (number, entry) = (first + (slot / per_block) as usize, (slot % per_block) as usize);
-                Ok(table.block_at(table.block_handle(number)?, number)?.entry(entry))
+                Ok(table.block_at(table.block_handle(number)?, number, OnMiss::Wait)?.entry(entry))
             }
         }
     }

@@ -13,7 +13,8 @@ use corering_format::block::{Entries, Offset};
 use corering_format::compressed::{DecompressedBlock, VerifiedBlock};
 use corering_format::table_index::BlockHandle;
 
-use super::file::{ReadPurpose, Table, prefetch_block_header, prefetch_entries};
+use super::block_reads::{prefetch_block_header, prefetch_entries};
+use super::file::{ReadPurpose, Table};
 use super::gap::Gap;
 use super::merge::Direction;
 use super::position::{Position, RawSlice};

@@ -2,7 +2,7 @@
 //!
 //! Guards: every version of a key in a newer run is at least as new as all its versions in older
 //! runs. Within a run, all versions of a key are in one table. `write_run` maintains both
-//! invariants.
+//! invariants. The set's value tables have the value of every reference in its runs.
 
 use std::ops::Range;
 use std::path::Path;
@@ -11,12 +11,13 @@ use std::sync::Arc;
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace, ShardId};
 use corering_format::manifest::{BOUND_LEN_MAX, Manifest, TableMeta};
-use corering_runtime::{Fs, OpenMode};
+use corering_runtime::{Fs, OnMiss, OpenMode};
 
 use super::Lookup;
 use super::block_cache::BlockCache;
 use super::fence::fence;
 use super::file::{Table, TableIdentity, file_name};
+use super::value_tables::ValueTables;
 
 /// A get prefetches the bloom filters of this many runs before it probes the first, so that their
 /// misses overlap.
@@ -85,9 +86,21 @@ impl Run {
         Run::new(self.tables.iter().chain(more.tables()).cloned().collect())
     }
 
+    /// The tables of all these runs, ordered by their first keys.
+    pub(super) fn concatenate(runs: &[Run]) -> Run {
+        let mut tables: Vec<_> = runs.iter().flat_map(Run::tables).cloned().collect();
+        tables.sort_by(|one, other| one.meta().lower.cmp(&other.meta().lower));
+        Run::new(tables)
+    }
+
     /// Whether the run has only gap tables.
     pub fn is_gap(&self) -> bool {
         self.tables.iter().all(|table| table.is_gap())
+    }
+
+    /// Whether these are value tables, which belong to no sorted run.
+    pub fn has_values(&self) -> bool {
+        self.tables.first().is_some_and(|table| table.meta().has_values())
     }
 
     pub fn max_ts(&self) -> CommitTs {
@@ -131,13 +144,22 @@ impl Run {
     }
 
     /// Looks up a key in this run. `first` is [`Run::table_for`] the key.
-    fn get(&self, first: usize, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
+    #[inline(always)]
+    fn get(
+        &self,
+        first: usize,
+        keyspace: Keyspace,
+        key: &[u8],
+        hash: u64,
+        at: CommitTs,
+        on_miss: OnMiss,
+    ) -> Result<Lookup<'_>> {
         // Bounds hold only a prefix of long keys, so more than one table may match.
         for table in &self.tables[first..] {
             if !table.meta().may_hold(keyspace, key) {
                 break;
             }
-            let found = table.get(keyspace, key, hash, at)?;
+            let found = table.look_up(keyspace, key, hash, at, on_miss)?;
             if found != Lookup::Missing {
                 return Ok(found);
             }
@@ -148,6 +170,12 @@ impl Run {
 
 /// Opens one table and checks it against its metadata.
 pub fn open_table(fs: &dyn Fs, dir: &Path, db_id: u64, shard: ShardId, meta: &TableMeta) -> Result<Arc<Table>> {
+    let table = open_table_lazily(fs, dir, db_id, shard, meta)?;
+    table.load_index().map(|()| table)
+}
+
+/// Like [`open_table`], but reads only the footer; see [`Table::open_lazily`].
+pub fn open_table_lazily(fs: &dyn Fs, dir: &Path, db_id: u64, shard: ShardId, meta: &TableMeta) -> Result<Arc<Table>> {
     let path = dir.join(file_name(meta.id));
     let shown = fs.root().join(&path);
     let file = match fs.open(&path, OpenMode::Read) {
@@ -157,7 +185,7 @@ pub fn open_table(fs: &dyn Fs, dir: &Path, db_id: u64, shard: ShardId, meta: &Ta
         }
         Err(error) => return Err(Error::io("open", shown, error)),
     };
-    let table = Table::open_with(&*file, TableIdentity { db_id, shard, id: meta.id }, fs.cipher())?;
+    let table = Table::open_lazily(&*file, TableIdentity { db_id, shard, id: meta.id }, fs.cipher())?;
     if table.meta() != meta {
         let what = format!("the table is {:?}, the manifest says {meta:?}", table.meta());
         return Err(Error::corrupt(shown, 0, what));
@@ -169,14 +197,20 @@ pub fn open_table(fs: &dyn Fs, dir: &Path, db_id: u64, shard: ShardId, meta: &Ta
 #[derive(Clone, Default)]
 pub struct TableSet {
     runs: Vec<Run>,
+    values: ValueTables,
     dropped_tombstones: CommitTs,
 }
 
 impl TableSet {
-    /// Takes runs, newest first, and drops empty ones.
+    /// Takes runs, newest first, and drops empty ones. Value tables may be anywhere among them.
     pub fn new(runs: Vec<Run>) -> TableSet {
-        let runs = runs.into_iter().filter(|run| !run.tables.is_empty()).collect();
-        TableSet { runs, dropped_tombstones: CommitTs::ZERO }
+        let (values, runs) = runs.into_iter().filter(|run| !run.tables.is_empty()).partition(Run::has_values);
+        TableSet { runs, values: ValueTables::new(values), dropped_tombstones: CommitTs::ZERO }
+    }
+
+    /// The set with other sorted runs, and any value tables among them added.
+    fn with_runs(&self, runs: impl IntoIterator<Item = Run>) -> TableSet {
+        TableSet::new(runs.into_iter().chain(self.values.runs().cloned()).collect())
     }
 
     /// The flush or compaction that made this set dropped the range tombstones up to this commit,
@@ -192,25 +226,45 @@ impl TableSet {
 
     /// Opens all tables of a manifest.
     pub fn open(fs: &dyn Fs, dir: &Path, manifest: &Manifest) -> Result<TableSet> {
-        let open_table = |meta: &TableMeta| open_table(fs, dir, manifest.writer_of(meta.id), manifest.shard, meta);
+        let set = TableSet::open_lazily(fs, dir, manifest)?;
+        set.tables().try_for_each(|table| table.load_index())?;
+        Ok(set)
+    }
+
+    /// Like [`TableSet::open`], but reads only the footers; see [`Table::open_lazily`].
+    pub fn open_lazily(fs: &dyn Fs, dir: &Path, manifest: &Manifest) -> Result<TableSet> {
+        let open_table =
+            |meta: &TableMeta| open_table_lazily(fs, dir, manifest.writer_of(meta.id), manifest.shard, meta);
         let open = |run: &Vec<TableMeta>| Ok(Run::new(run.iter().map(open_table).collect::<Result<_>>()?));
         Ok(TableSet::new(manifest.runs.iter().map(open).collect::<Result<_>>()?))
     }
 
+    /// The sorted runs, newest first.
     pub fn runs(&self) -> &[Run] {
         &self.runs
     }
 
+    #[inline]
+    pub fn values(&self) -> &ValueTables {
+        &self.values
+    }
+
+    /// The sorted runs, and then each value table as a run: all that a manifest lists.
+    pub fn all_runs(&self) -> impl Iterator<Item = &Run> {
+        self.runs.iter().chain(self.values.runs())
+    }
+
+    /// Whether there is no sorted run.
     pub fn is_empty(&self) -> bool {
         self.runs.is_empty()
     }
 
     pub fn bytes(&self) -> u64 {
-        self.runs.iter().map(Run::bytes).sum()
+        self.all_runs().map(Run::bytes).sum()
     }
 
     pub fn table_count(&self) -> u64 {
-        self.runs.iter().map(|run| run.tables.len() as u64).sum()
+        self.all_runs().map(|run| run.tables.len() as u64).sum()
     }
 
     /// Blocks that were found damaged so far.
@@ -224,18 +278,25 @@ impl TableSet {
 
     /// The table metadata for a manifest.
     pub fn metas(&self) -> Vec<Vec<TableMeta>> {
-        self.runs.iter().map(Run::metas).collect()
+        self.all_runs().map(Run::metas).collect()
     }
 
     /// The set with a new newest run, as after a flush.
     #[must_use]
     pub fn with_newest(&self, run: Run) -> TableSet {
-        TableSet::new(std::iter::once(run).chain(self.runs.iter().cloned()).collect())
+        self.with_runs(std::iter::once(run).chain(self.runs.iter().cloned()))
     }
 
-    /// The tables of all runs.
+    /// The set without the value tables of `removed`, and with those of `added`.
+    #[must_use]
+    pub fn with_values(&self, removed: &[Run], added: impl IntoIterator<Item = Run>) -> TableSet {
+        let kept = self.values.runs().filter(|run| !removed.iter().any(|removed| run.is_same(removed)));
+        TableSet::new(self.runs.iter().chain(kept).cloned().chain(added).collect())
+    }
+
+    /// The tables of all runs, and the value tables.
     pub fn tables(&self) -> impl Iterator<Item = &Arc<Table>> {
-        self.runs.iter().flat_map(Run::tables)
+        self.all_runs().flat_map(Run::tables)
     }
 
     /// The same tables, with the block cache replaced wherever `new_cache` returns one.
@@ -243,7 +304,7 @@ impl TableSet {
     pub fn with_caches(&self, mut new_cache: impl FnMut(&Table) -> Option<BlockCache>) -> TableSet {
         let mut table =
             |old: &Arc<Table>| new_cache(old).map_or_else(|| Arc::clone(old), |cache| old.with_cache(cache));
-        TableSet::new(self.runs.iter().map(|run| Run::new(run.tables.iter().map(&mut table).collect())).collect())
+        TableSet::new(self.all_runs().map(|run| Run::new(run.tables.iter().map(&mut table).collect())).collect())
     }
 
     /// The set with adjacent runs replaced by their compaction output, newest first. Runs flushed
@@ -253,7 +314,14 @@ impl TableSet {
         let span = self.span_of(old).expect("compaction inputs stay adjacent in the table set");
         let mut runs = self.runs.clone();
         runs.splice(span, output);
-        TableSet::new(runs)
+        self.with_runs(runs)
+    }
+
+    /// The set with adjacent runs, whose tables do not overlap, as one run.
+    #[must_use]
+    pub fn with_concatenated(&self, old: &[Run]) -> TableSet {
+        let span = self.span_of(old).expect("compaction inputs stay adjacent in the table set");
+        self.with_compacted(old, [Run::concatenate(&self.runs[span])])
     }
 
     fn span_of(&self, old: &[Run]) -> Option<Range<usize>> {
@@ -265,10 +333,16 @@ impl TableSet {
     /// The newest version of the key at or before `at`. Searches the newest run first.
     #[inline]
     pub fn get(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Result<Lookup<'_>> {
-        if self.runs.is_empty() { Ok(Lookup::Missing) } else { self.get_from_runs(keyspace, key, at) }
+        self.values.resolve(keyspace, key, self.get_stored(keyspace, key, at, OnMiss::Wait)?, OnMiss::Wait)
     }
 
-    /// The newest version of the key. Returns `None` if a block may need a disk read or is damaged.
+    /// Like [`TableSet::get`], but returns the reference in place of a large value.
+    #[inline]
+    pub fn get_stored(&self, keyspace: Keyspace, key: &[u8], at: CommitTs, on_miss: OnMiss) -> Result<Lookup<'_>> {
+        if self.runs.is_empty() { Ok(Lookup::Missing) } else { self.get_from_runs(keyspace, key, at, on_miss) }
+    }
+
+    /// The newest version of the key as it is stored. Returns `None` if a block may need a disk read or is damaged.
     pub(super) fn peek(&self, keyspace: Keyspace, key: &[u8]) -> Option<Lookup<'_>> {
         let hash = Table::hash(keyspace, key);
         for runs in self.runs.chunks(FILTERS_AT_ONCE) {
@@ -288,7 +362,7 @@ impl TableSet {
     }
 
     #[inline(never)]
-    fn get_from_runs(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Result<Lookup<'_>> {
+    fn get_from_runs(&self, keyspace: Keyspace, key: &[u8], at: CommitTs, on_miss: OnMiss) -> Result<Lookup<'_>> {
         let hash = Table::hash(keyspace, key);
         // A single run predicts its filter result. With several runs, the filters are prefetched
         // together instead.
@@ -299,10 +373,10 @@ impl TableSet {
                     return Ok(found);
                 }
                 if run.tables_from(first, keyspace, key).len() == 1 {
-                    return table.get_likely(keyspace, key, hash, at);
+                    return table.get_likely(keyspace, key, hash, at, on_miss);
                 }
             }
-            return run.get(first, keyspace, key, hash, at);
+            return run.get(first, keyspace, key, hash, at, on_miss);
         }
         for runs in self.runs.chunks(FILTERS_AT_ONCE) {
             let mut first = [0; FILTERS_AT_ONCE];
@@ -311,7 +385,7 @@ impl TableSet {
                 run.tables.get(*first).inspect(|table| table.prefetch_filter(hash));
             }
             for (first, run) in first.into_iter().zip(runs) {
-                let found = run.get(first, keyspace, key, hash, at)?;
+                let found = run.get(first, keyspace, key, hash, at, on_miss)?;
                 if found != Lookup::Missing {
                     return Ok(found);
                 }

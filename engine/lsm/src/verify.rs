@@ -38,11 +38,10 @@ impl Table {
         }
         let footer = self.footer();
         let meta = self.meta();
-        let sections = self.reread_sections()?;
-        let index = IndexRef::open(sections.index(), footer.db_id, meta.id)
-            .map_err(|error| self.damaged(footer.index.start, error))?;
-        let bloom = BloomRef::open(sections.bloom(), footer.db_id, meta.id)
-            .map_err(|error| self.damaged(footer.bloom.start, error))?;
+        self.load_index()?;
+        let sections = self.read_sections(None)?;
+        let index = IndexRef::reopen(sections.index()).expect("the index was verified");
+        let bloom = BloomRef::reopen(sections.bloom());
         let mut totals = EntryTotals {
             entries: 0,
             keys: 0,
@@ -137,7 +136,7 @@ impl Table {
     }
 
     fn verify_zero(&self, from: u64, to: u64) -> Result<()> {
-        let bytes = self.map().get(from as usize..to as usize);
+        let bytes = self.map.get(from as usize..to as usize);
         let Some(bytes) = bytes else {
             return Err(Error::corrupt(
                 self.path(),

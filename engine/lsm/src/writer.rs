@@ -9,19 +9,20 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::CommitTs;
+use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
 use corering_base::options::Compression;
-use corering_format::block::{BlockBuilder, BlockId, EntryRef, HEADER_LEN, Op, large_block_head, seal};
+use corering_format::block::{BlockBuilder, BlockId, EntryRef, HEADER_LEN, Op, large_block_head, relabel, seal};
 use corering_format::bloom;
 use corering_format::bloom::BloomBuilder;
 use corering_format::compressed::{BlockCompressor, encrypt_block};
 use corering_format::footer::{FOOTER_LEN, Footer};
-use corering_format::manifest::{KeyBound, TableMeta};
+use corering_format::manifest::{KeyBound, TableMeta, TableRole};
 use corering_format::range_tombstone::RANGE_TOMBSTONES;
 use corering_format::table_index::{BlockHandle, IndexBuilder};
 use corering_runtime::cipher::{Cipher, Encryptor, Purpose, TRAILER_LEN};
 use corering_runtime::{BLOCK, Executor, Fs, OpenMode, off_core};
 
+use super::block_reads::IN_PLACE_LEN_MIN;
 pub use super::buffered_writer::WriteBuffers;
 use super::buffered_writer::{BufferedWriter, WRITE_LEN};
 use super::file::{TableIdentity, file_name};
@@ -31,7 +32,9 @@ const BLOCK_LEN: usize = 4 << 10;
 /// …unless much of its last page would be left empty; then it may grow to this.
 const BLOCK_LEN_MAX: usize = 16 << 10;
 /// Values of this size or more get their own block, and bypass the block builder.
-const LARGE_VALUE: usize = 256 << 10;
+const LARGE_VALUE: usize = IN_PLACE_LEN_MIN;
+/// From this many bytes per key, a precise bloom filter adds less than 1 % to the table.
+const PRECISE_FILTER_ENTRY_LEN: u64 = 256;
 
 /// Keys added to the bloom filter between two yields.
 const HASHES_PER_YIELD: usize = 4096;
@@ -52,6 +55,7 @@ struct Totals {
 pub struct TableWriter {
     out: BufferedWriter,
     identity: TableIdentity,
+    role: TableRole,
     ring_version: u64,
     block: BlockBuilder,
     compressor: BlockCompressor,
@@ -97,6 +101,7 @@ impl TableWriter {
         Ok(TableWriter {
             out: BufferedWriter::new(executor, file, buffers),
             identity,
+            role: TableRole::Keys,
             ring_version,
             block: BlockBuilder::new(),
             compressor: BlockCompressor::new(compression),
@@ -116,6 +121,12 @@ impl TableWriter {
                 lower: None,
             },
         })
+    }
+
+    /// Sets what the table holds, before the first entry. Only large values belong in a value table.
+    #[must_use]
+    pub fn with_role(self, role: TableRole) -> TableWriter {
+        TableWriter { role, ..self }
     }
 
     /// Whether data and index have reached `stored` bytes on disk, or `uncompressed` bytes before
@@ -159,6 +170,26 @@ impl TableWriter {
                 Ok(())
             }
         }
+    }
+
+    /// Appends a verified, compressed block of another value table without decompressing it. Neither
+    /// table is encrypted.
+    pub(super) async fn add_compressed(
+        &mut self,
+        (keyspace, key, ts): (Keyspace, &[u8], CommitTs),
+        is_first: bool,
+        block: &mut [u8],
+    ) -> Result<()> {
+        self.finish_block().await?;
+        // Neither the totals nor the index depend on the value.
+        let op = Op::Put { kind: Kind::BYTES, expiry: Expiry::NEVER, value: &[] };
+        let entry = EntryRef { keyspace, key, ts, op };
+        self.update_totals(&entry, is_first);
+        relabel(block, self.next_block());
+        let at = self.out.position();
+        self.out.append(block).await?;
+        self.upper = Some(Self::index_block(&mut self.index, at, block.len(), &entry));
+        Ok(())
     }
 
     fn block_is_full(&self, entry: &EntryRef<'_>) -> bool {
@@ -282,7 +313,9 @@ impl TableWriter {
         self.finish_block().await?;
         let TableIdentity { db_id, id, .. } = self.identity;
         let index = std::mem::take(&mut self.index);
-        let mut bloom = BloomBuilder::new(self.hashes.len(), db_id, id);
+        let keys = self.hashes.len();
+        let has_long_entries = self.uncompressed_bytes >= PRECISE_FILTER_ENTRY_LEN * keys as u64 + BLOCK_LEN as u64;
+        let mut bloom = if has_long_entries { BloomBuilder::precise } else { BloomBuilder::new }(keys, db_id, id);
         for hashes in self.hashes.chunks(HASHES_PER_YIELD) {
             bloom.add(hashes);
             self.out.executor.yield_now().await;
@@ -290,6 +323,7 @@ impl TableWriter {
         let totals = self.totals;
         let meta = TableMeta {
             id,
+            role: self.role,
             bytes: 0,
             entries: totals.entries,
             keys: totals.keys,

@@ -22,6 +22,8 @@ impl FeatureLevel {
     pub const PREPARED_TRANSACTIONS: FeatureLevel = FeatureLevel(3);
     /// A cluster may have several groups.
     pub const GROUPS: FeatureLevel = FeatureLevel(4);
+    /// Snapshots may have value tables.
+    pub const VALUE_TABLES: FeatureLevel = FeatureLevel(5);
     /// The level of this build.
-    pub const CURRENT: FeatureLevel = FeatureLevel::GROUPS;
+    pub const CURRENT: FeatureLevel = FeatureLevel::VALUE_TABLES;
 }

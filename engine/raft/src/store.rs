@@ -155,6 +155,11 @@ impl Bootstrap {
     /// Creates the files. A crash leaves either all of them or none that count, and a retry
     /// restarts an interrupted attempt.
     pub fn create_with(&self, fs: &Arc<dyn Fs>, algorithm: Algorithm) -> Result<()> {
+        self.create_at_level(fs, algorithm, FeatureLevel::CURRENT)
+    }
+
+    /// Like [`Bootstrap::create_with`], for a group whose other founders may run older builds.
+    pub fn create_at_level(&self, fs: &Arc<dyn Fs>, algorithm: Algorithm, level: FeatureLevel) -> Result<()> {
         let (path, entries) = (Path::new(MEMBER_FILE), Path::new(ENTRIES_DIR));
         let shown = |path: &Path| fs.root().join(path);
         let exists = |path: &Path| fs.exists(path).map_err(|e| Error::io("look for", shown(path), e));
@@ -192,7 +197,7 @@ impl Bootstrap {
         let record = MemberRecord {
             algorithm,
             build_level: FeatureLevel::CURRENT,
-            group_level: if is_founder { FeatureLevel::CURRENT } else { FeatureLevel::RELEASE_0_1 },
+            group_level: if is_founder { level } else { FeatureLevel::RELEASE_0_1 },
             cluster: self.cluster,
             id: self.id,
             epoch: 0,

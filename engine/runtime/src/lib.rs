@@ -23,6 +23,7 @@ pub mod buffer;
 pub mod cgroup;
 pub mod chunks;
 pub mod cipher;
+mod cold_reads;
 pub mod glommio;
 pub mod host;
 mod inline_executor;
@@ -51,6 +52,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 pub use buffer::{AlignedBuf, IoBuf, SharedRegion, SlotBuf};
+pub use cold_reads::{ColdRange, LOADS_MAX, OnMiss, read_without_blocking};
 pub use inline_executor::InlineExecutor;
 pub use io_backend::RingUse;
 pub use log_scope::LogScope;
@@ -188,8 +190,8 @@ pub trait File: Send + Sync {
         Ok(offset)
     }
     /// Maps the whole file for reading and disables kernel readahead, which may be set to
-    /// megabytes, for the mapping and for reads. On a failing disk the process receives SIGBUS
-    /// (docs/c-abi.md warns host programs).
+    /// megabytes, for the mapping and for reads. On a failing disk, an access to a page that is not
+    /// resident raises SIGBUS; [`Mapped::read`] returns an error instead.
     fn map(&self) -> io::Result<Mapping>;
     /// Whether the file is unlinked, so that its data is lost when it is closed.
     fn is_removed(&self) -> bool {
@@ -213,22 +215,46 @@ pub trait File: Send + Sync {
     fn as_any(&self) -> &dyn Any;
 }
 
-/// The bytes of a memory-mapped file. Non-resident pages are faulted in one at a time unless they
-/// were fetched first.
+/// The bytes of a memory-mapped file. An access to a page that is not resident blocks, and cannot
+/// report an error. So bytes that may not be resident are copied instead.
 pub trait Mapped: Deref<Target = [u8]> + Send + Sync {
-    /// The range is about to be read: loads it in one request, along with surrounding data while
-    /// memory allows.
-    fn fetch(&self, _range: Range<usize>) {}
-    /// Like [`Mapped::fetch`], for a sample of the point reads. A range that is not resident counts
-    /// towards [`Fs::read_misses`].
+    /// Fills `buf` from offset `at`. A miss also loads the surrounding data while memory allows.
+    fn read(&self, at: usize, buf: &mut [u8]) -> io::Result<()> {
+        let bytes = self.get(at..at + buf.len());
+        buf.copy_from_slice(bytes.ok_or_else(|| short_read_error(self.len().saturating_sub(at), buf.len()))?);
+        Ok(())
+    }
+    /// Like [`Mapped::read`], but returns false instead of waiting for the disk.
+    fn try_read(&self, at: usize, buf: &mut [u8]) -> io::Result<bool> {
+        self.read(at, buf).map(|()| true)
+    }
+    /// Whether the range can be read without the disk.
+    fn is_resident(&self, _range: Range<usize>) -> bool {
+        true
+    }
+    /// The open file, for [`Executor::io`]. `None` if the process is short of descriptors.
+    fn file(&self) -> Option<&Arc<dyn File>> {
+        None
+    }
+    /// Former name of [`Mapped::load_blocking`], without its error.
+    #[doc(hidden)]
+    fn fetch(&self, range: Range<usize>) {
+        let _ = self.load_blocking(range);
+    }
+    /// Reports one of a sample of the point reads. A range that is not resident counts towards
+    /// [`Fs::read_misses`], and shows that memory is short if it was resident before.
     fn fetch_sampled(&self, _range: Range<usize>) {}
-    /// Starts the I/O for an upcoming [`Mapped::fetch`] without waiting.
+    /// Starts the I/O for an upcoming [`Mapped::read`] without waiting.
     fn begin_fetch(&self, _range: Range<usize>) {}
     /// Starts readahead of a range that a sequential reader will reach.
     fn fetch_ahead(&self, _range: Range<usize>) {}
     /// Loads the range and returns once it is resident. A read failure is reported as an error
     /// here, instead of a signal on access.
     fn load_blocking(&self, _range: Range<usize>) -> io::Result<()> {
+        Ok(())
+    }
+    /// Like [`Mapped::load_blocking`], for a range that is probably resident.
+    fn populate(&self, _range: Range<usize>) -> io::Result<()> {
         Ok(())
     }
     /// Whether fetched pages may have been evicted again.

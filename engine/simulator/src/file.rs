@@ -11,9 +11,10 @@ use std::ops::{Deref, Range};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
-use corering_runtime::{Allocation, File, IoDone, IoOp, Mapped, Mapping};
+use corering_runtime::{Allocation, BLOCK, File, IoDone, IoOp, Mapped, Mapping};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::disk::Ino;
@@ -61,6 +62,14 @@ impl SimFile {
 struct SimMapping {
     bytes: Vec<u8>,
     file: SimFile,
+    /// The blocks that were loaded. A read that must not wait misses all others.
+    resident: Box<[AtomicBool]>,
+}
+
+impl SimMapping {
+    fn residency(&self, range: Range<usize>) -> &[AtomicBool] {
+        self.resident.get(range.start / BLOCK..range.end.div_ceil(BLOCK)).unwrap_or_default()
+    }
 }
 
 impl Deref for SimMapping {
@@ -72,7 +81,17 @@ impl Deref for SimMapping {
 
 impl Mapped for SimMapping {
     fn load_blocking(&self, range: Range<usize>) -> io::Result<()> {
-        self.file.read_blocking(range.start as u64, &mut vec![0; range.len()]).map(drop)
+        self.file.read_blocking(range.start as u64, &mut vec![0; range.len()])?;
+        self.residency(range).iter().for_each(|block| block.store(true, Ordering::Relaxed));
+        Ok(())
+    }
+
+    fn try_read(&self, at: usize, buf: &mut [u8]) -> io::Result<bool> {
+        if self.is_resident(at..at + buf.len()) { self.read(at, buf).map(|()| true) } else { Ok(false) }
+    }
+
+    fn is_resident(&self, range: Range<usize>) -> bool {
+        self.residency(range).iter().all(|block| block.load(Ordering::Relaxed))
     }
 }
 
@@ -161,7 +180,8 @@ impl File for SimFile {
             let bytes = state.disk.inode(self.ino).read_all();
             // A mapping does not keep the file open.
             let file = SimFile { token: Arc::new(()), ..self.share() };
-            Ok(Arc::new(SimMapping { bytes, file }) as Mapping)
+            let resident = (0..bytes.len().div_ceil(BLOCK)).map(|_| AtomicBool::new(false)).collect();
+            Ok(Arc::new(SimMapping { bytes, file, resident }) as Mapping)
         })
     }
 

@@ -14,11 +14,12 @@ use corering_base::options::Compression;
 use corering_format::backup::{BackupRoot, BackupShard, BackupTable};
 use corering_format::manifest::{ForeignWriter, KeyBound, Manifest, TableMeta};
 use corering_format::mirror_file::MirrorFile;
-use corering_lsm::compaction::{Retention, RunOutput, RunTarget, TABLE_BYTES, WriteExtent, write_run};
+use corering_lsm::compaction::{Retention, RunTarget, TABLE_BYTES, WriteExtent, write_run};
 use corering_lsm::file::{Table, TableIdentity};
-use corering_lsm::gap::{describe_lost_keys, gap_runs, write_gaps};
+use corering_lsm::gap::{coalesce_gaps, describe_lost_keys, gap_runs, write_gaps};
 use corering_lsm::source::Source;
-use corering_lsm::table_set::{Run, open_table};
+use corering_lsm::table_set::{Run, TableSet, open_table};
+use corering_lsm::value_gc::{LiveValue, live_values, write_values};
 use corering_runtime::{Fs, OpenMode};
 
 use super::capture::{Capture, ShardCapture};
@@ -100,7 +101,7 @@ pub(super) async fn write_backup(
         let sources: Vec<Source> = shard.memtables.drain(..).map(Source::Memtable).collect();
         let rewrite =
             Rewrite { shard: shard.shard, ring_version: writer.ring_version, bottom: shard.tables.is_empty() };
-        written.push(writer.write(sources, rewrite).await?.0);
+        written.push(writer.write(Content::Keys(sources), rewrite).await?.0);
     }
     let mut backup = BackupRoot { at, wall_ms, superblock, shards: Vec::new() };
     for (shard, newest) in shards.iter().zip(written) {
@@ -142,6 +143,12 @@ struct BackupWriter<'a> {
     next_files: Vec<u64>,
 }
 
+/// What the tables that are written only for the backup hold.
+enum Content {
+    Keys(Vec<Source>),
+    Values(Vec<LiveValue>),
+}
+
 /// Parameters for tables that are written only for the backup.
 struct Rewrite {
     shard: ShardId,
@@ -151,9 +158,9 @@ struct Rewrite {
 }
 
 impl BackupWriter<'_> {
-    /// Writes the sources as tables of the backup. The second list has the gap tables for their
+    /// Writes the content as tables of the backup. The second list has the gap tables for their
     /// damaged blocks.
-    async fn write(&mut self, sources: Vec<Source>, rewrite: Rewrite) -> Result<(Tables, Tables)> {
+    async fn write(&mut self, content: Content, rewrite: Rewrite) -> Result<(Tables, Tables)> {
         let Rewrite { shard, ring_version, bottom } = rewrite;
         let (executor, fs, db_id) = (&self.copier.executor, &*self.store.fs, self.db_id);
         let next = &mut self.next_files[shard.index()];
@@ -176,8 +183,16 @@ impl BackupWriter<'_> {
             progress: None,
             extent: WriteExtent::Full,
         };
-        let RunOutput { tables, gaps, .. } = write_run(&sources, target, &retention).await?;
-        drop(sources);
+        let (tables, gaps) = match content {
+            Content::Keys(sources) => {
+                write_run(&sources, target, &retention).await.map(|run| (run.tables, run.gaps))?
+            }
+            Content::Values(values) => {
+                let (intact, lost): (Vec<_>, Vec<_>) = values.into_iter().partition(|value| value.verify().is_ok());
+                let gaps = coalesce_gaps(lost.iter().map(LiveValue::gap).collect());
+                (Vec::from_iter(write_values(intact, target).await?), gaps)
+            }
+        };
         let mut next_identity = || TableIdentity { db_id, shard, id: next_file() };
         let gaps = write_gaps(executor, fs, &dir, &mut next_identity, ring_version, &gaps).await?;
         Ok((self.install_written(shard, tables).await?, self.install_written(shard, gaps).await?))
@@ -199,10 +214,10 @@ impl BackupWriter<'_> {
     /// Copies all tables of a shard into the backup directory.
     async fn copy_tables(&mut self, shard: &ShardCapture, newest: Tables, at: CommitTs) -> Result<BackupShard> {
         let mut runs = vec![newest];
-        for run in shard.tables.runs() {
+        for run in shard.tables.all_runs() {
             let (mut tables, mut gaps) = (Vec::new(), Vec::new());
             for table in run.tables() {
-                let (copied, lost) = self.copy_table(table).await?;
+                let (copied, lost) = self.copy_table(table, &shard.tables).await?;
                 tables.extend(copied);
                 gaps.extend(lost);
             }
@@ -215,7 +230,7 @@ impl BackupWriter<'_> {
 
     /// Backs up one table. Returns the table itself or, if it has damaged blocks, its intact keys
     /// and gap tables.
-    async fn copy_table(&mut self, table: &Arc<Table>) -> Result<(Tables, Tables)> {
+    async fn copy_table(&mut self, table: &Arc<Table>, all: &TableSet) -> Result<(Tables, Tables)> {
         let (entry, TableMeta { id, bytes, ring_version, .. }) = (describe_table(table), table.meta().clone());
         let unchanged = (vec![Arc::clone(table)], Vec::new());
         match self.verify_earlier_copy(&entry).await {
@@ -234,7 +249,10 @@ impl BackupWriter<'_> {
             Err(error @ Error::Corrupt { .. }) => {
                 tracing::error!(%error, "a table of the database is damaged; the backup gets its intact blocks");
                 let rewrite = Rewrite { shard: entry.shard, ring_version, bottom: false };
-                return self.write(vec![Source::Run(Run::new(vec![reopened]))], rewrite).await;
+                if !table.meta().has_values() {
+                    return self.write(Content::Keys(vec![Source::Run(Run::new(vec![reopened]))]), rewrite).await;
+                }
+                return self.write(Content::Values(live_values(all, &reopened, 0..usize::MAX)?), rewrite).await;
             }
             checked => checked?,
         }

@@ -19,11 +19,12 @@ use corering_format::block::Op;
 use corering_format::manifest::Manifest;
 use corering_format::placement::{is_stored_on, slot_key};
 use corering_format::superblock::Superblock;
-use corering_lsm::compaction::{Retention, RunTarget, TABLE_BYTES, WriteExtent, write_run};
+use corering_lsm::compaction::{Retention, RunTarget, TABLE_BYTES, WriteExtent, write_run_as};
 use corering_lsm::file::TableIdentity;
-use corering_lsm::gap::{Gap, gap_runs, write_gaps};
+use corering_lsm::gap::{Gap, coalesce_gaps, gap_runs, write_gaps};
+use corering_lsm::run_builder::{LargeValues, RunLayout};
 use corering_lsm::source::Source;
-use corering_lsm::table_set::{Run, open_table};
+use corering_lsm::table_set::{Run, TableSet, open_table};
 use corering_lsm::{KeyOrder, MemWriter, NewVersion};
 use corering_runtime::{Executor, Fs, Host};
 
@@ -77,7 +78,7 @@ pub(crate) async fn merge_groups(
     copy_keyring(source, &fs)?;
     let mut parts = PreparedParts::default();
     for (group, shard) in groups.iter().flat_map(|group| (0..superblock.shards).map(move |at| (group, ShardId(at)))) {
-        parts.collect(&open_runs(source, group, shard)?)?;
+        parts.collect(&sources_of(&open_tables(source, group, shard)?))?;
     }
     let prepared = parts.join()?;
     let (mut manifests, mut next_file) = (Vec::new(), 1);
@@ -126,12 +127,16 @@ async fn add_gaps(copier: &TableCopier, gaps: &[Gap], env: &ShardEnv, manifest: 
     Ok(())
 }
 
-fn open_runs(source: &Arc<dyn Fs>, group: &GroupBackup, shard: ShardId) -> Result<Vec<Source>> {
+fn open_tables(source: &Arc<dyn Fs>, group: &GroupBackup, shard: ShardId) -> Result<TableSet> {
     let part = &group.image.shards[shard.index()];
     let mut tables =
         part.tables().map(|table| open_backup_table(source, &table, &group.dir.join(backup_table_path(&table))));
-    let open = |run: &Vec<_>| Ok(Source::Run(Run::new(tables.by_ref().take(run.len()).collect::<Result<_>>()?)));
-    part.manifest.runs.iter().map(open).collect()
+    let open = |run: &Vec<_>| Ok(Run::new(tables.by_ref().take(run.len()).collect::<Result<_>>()?));
+    Ok(TableSet::new(part.manifest.runs.iter().map(open).collect::<Result<_>>()?))
+}
+
+fn sources_of(tables: &TableSet) -> Vec<Source> {
+    tables.runs().iter().cloned().map(Source::Run).collect()
 }
 
 /// Adds a run with the group's live keys of one shard. Keys without a slot come from the root group.
@@ -153,7 +158,9 @@ async fn copy_own_keys(
     // Each group's set-backs of the clock refer to its own commit numbers, so they are applied here.
     let now = Now { unix_ms: group.image.wall_ms, set_backs: group.image.superblock.set_backs };
     let retention = Retention { snapshots: &[], bottommost: true, now, filter: Some(&is_own) };
-    let gaps = add_run(copier, &open_runs(source, group, shard)?, &retention, env, manifest).await?;
+    let tables = open_tables(source, group, shard)?;
+    let gaps =
+        add_run(copier, &sources_of(&tables), LargeValues::Inline(tables.values()), &retention, env, manifest).await?;
     merged.gaps.extend(gaps);
     Ok(())
 }
@@ -174,13 +181,16 @@ async fn add_prepared(
         return Ok(());
     }
     let retention = Retention { snapshots: &[], bottommost: true, now: Now::default(), filter: None };
-    add_run(copier, &[Source::Memtable(memory.seal())], &retention, env, manifest).await.map(drop)
+    add_run(copier, &[Source::Memtable(memory.seal())], LargeValues::Unchanged, &retention, env, manifest)
+        .await
+        .map(drop)
 }
 
 /// Returns the keys of damaged blocks.
 async fn add_run(
     copier: &TableCopier,
     sources: &[Source],
+    large_values: LargeValues<'_>,
     retention: &Retention<'_>,
     env: &ShardEnv,
     manifest: &mut Manifest,
@@ -203,10 +213,10 @@ async fn add_run(
         progress: None,
         extent: WriteExtent::Full,
     };
-    let written = write_run(sources, target, retention).await?;
+    let written = write_run_as(sources, target, retention, RunLayout { large_values, table_bytes_min: 0 }).await?;
     for table in &written.tables {
         copier.check(&open_table(&*env.fs, &dir, env.db_id, shard, table)?).await?;
     }
     manifest.runs.extend(Some(written.tables).filter(|run| !run.is_empty()));
-    Ok(written.gaps)
+    Ok(coalesce_gaps(written.gaps.into_iter().chain(written.lost_values).collect()))
 }

@@ -174,6 +174,7 @@ pub fn restored_env(host: &dyn Host, superblock: &Superblock) -> ShardEnv {
         has_segment_marker: false,
         copied: None,
         disk_space: Arc::default(),
+        value_separation: Default::default(),
         clock: host.clock(),
         options: Options::default(),
     }

@@ -51,7 +51,7 @@ impl SnapshotSource {
                 handle.with_core(|core| (Arc::clone(core.tables()), core.flushed_through().min(client.last_commit())));
             // The tables may have the run of a bulk load before the saved manifest does.
             let at = at.max(set.max_ts());
-            let runs: Vec<_> = set.runs().iter().map(|run| run.tables().to_vec()).collect();
+            let runs: Vec<_> = set.all_runs().map(|run| run.tables().to_vec()).collect();
             shards.push(describe_shard((superblock.db_id, superblock.ring_version), handle.view.id, at, &runs));
             tables.push(set);
         }

@@ -103,6 +103,7 @@ impl SnapshotTarget {
             has_segment_marker: false,
             copied: None,
             disk_space: Arc::default(),
+            value_separation: Default::default(),
             clock: self.host.clock(),
             options: Options::default(),
         };

@@ -101,13 +101,14 @@ async fn stat_shard(fs: &Arc<dyn Fs>, superblock: &Superblock, shard: ShardId) -
         log_file_bytes += file.size().map_err(|e| Error::io("size of", file.path(), e))?;
     }
     let tables = || manifest.runs.iter().flatten();
+    let key_tables = || tables().filter(|table| !table.has_values());
     Ok(OfflineShard {
         shard,
-        runs: manifest.runs.len() as u64,
+        runs: manifest.runs.iter().filter(|run| !run.iter().any(|table| table.has_values())).count() as u64,
         tables: tables().count() as u64,
         table_bytes: tables().map(|table| table.bytes).sum(),
-        entries: tables().map(|table| table.entries).sum(),
-        keys: tables().map(|table| table.keys).sum(),
+        entries: key_tables().map(|table| table.entries).sum(),
+        keys: key_tables().map(|table| table.keys).sum(),
         impure_tables: tables().filter(|table| table.ring_version < superblock.ring_version).count() as u64,
         max_commit: manifest.max_ts,
         replay_from: from,

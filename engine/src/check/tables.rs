@@ -11,12 +11,16 @@ use corering_lsm::Lookup;
 use corering_lsm::file::Table;
 use corering_lsm::source::{Cursor, Source};
 use corering_lsm::table_set::{Run, TableSet, open_table};
+use corering_lsm::value_tables::ValueTables;
+use corering_runtime::OnMiss;
 
 use super::shard::ShardContext;
 use super::{Findings, IMPORT_MARKER, ShardCheck, list};
 
 pub fn check(ctx: &ShardContext<'_>, found: &mut ShardCheck, out: &mut Findings<'_>) {
     check_names(ctx, out);
+    // Missing values need no report of their own if their table cannot be opened.
+    let values = open_value_tables(ctx).ok();
     for run in &ctx.manifest.runs {
         for meta in run {
             let path = ctx.fs.root().join(ctx.paths.table(meta.id));
@@ -29,7 +33,7 @@ pub fn check(ctx: &ShardContext<'_>, found: &mut ShardCheck, out: &mut Findings<
                 continue;
             }
             found.tables += 1;
-            match check_table(ctx, meta, out) {
+            match check_table(ctx, meta, values.as_ref(), out) {
                 Ok(entries) => found.entries += entries,
                 Err(error) => out.report_error(error),
             }
@@ -50,9 +54,28 @@ fn check_names(ctx: &ShardContext<'_>, out: &mut Findings<'_>) {
     }
 }
 
-fn check_table(ctx: &ShardContext<'_>, meta: &TableMeta, out: &mut Findings<'_>) -> Result<u64> {
-    let table = open_table(&**ctx.fs, &ctx.paths.tables, ctx.manifest.writer_of(meta.id), ctx.shard, meta)?;
+fn open_value_tables(ctx: &ShardContext<'_>) -> Result<ValueTables> {
+    let open = |meta| open_listed(ctx, meta).map(|table| Run::new(vec![table]));
+    let metas = ctx.manifest.runs.iter().flatten().filter(|meta| meta.has_values());
+    metas.map(open).collect::<Result<_>>().map(ValueTables::new)
+}
+
+fn open_listed(ctx: &ShardContext<'_>, meta: &TableMeta) -> Result<Arc<Table>> {
+    open_table(&**ctx.fs, &ctx.paths.tables, ctx.manifest.writer_of(meta.id), ctx.shard, meta)
+}
+
+fn check_table(
+    ctx: &ShardContext<'_>,
+    meta: &TableMeta,
+    values: Option<&ValueTables>,
+    out: &mut Findings<'_>,
+) -> Result<u64> {
+    let table = open_listed(ctx, meta)?;
     table.verify(&mut |bytes| out.count_read(table.path(), bytes))?;
+    if meta.has_values() {
+        return Ok(0);
+    }
+    values.map_or(Ok(()), |values| values.check_references(&table))?;
     if (meta.lower.keyspace..=meta.upper.keyspace).contains(&Keyspace::OF_DAEMON[0]) {
         find_import_marker(ctx, &table)?;
     }
@@ -64,7 +87,7 @@ fn check_table(ctx: &ShardContext<'_>, meta: &TableMeta, out: &mut Findings<'_>)
 
 fn find_import_marker(ctx: &ShardContext<'_>, table: &Arc<Table>) -> Result<()> {
     let (keyspace, set) = (Keyspace::OF_DAEMON[0], TableSet::new(vec![Run::new(vec![Arc::clone(table)])]));
-    let found = match set.get(keyspace, IMPORT_MARKER, CommitTs::MAX)? {
+    let found = match set.get_stored(keyspace, IMPORT_MARKER, CommitTs::MAX, OnMiss::Wait)? {
         Lookup::Found(value) if ctx.misplaced(keyspace, IMPORT_MARKER).is_none() => (value.version, true),
         Lookup::Deleted { version } => (version, false),
         Lookup::Found(_) | Lookup::Missing => return Ok(()),

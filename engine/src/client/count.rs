@@ -68,7 +68,7 @@ impl Client {
     pub fn count_at(&self, snapshot: &Snapshot, range: ScanRange) -> Result<u64> {
         let mut scan = self.scan(snapshot, ScanRange { reverse: false, ..range })?;
         let mut keys = 0;
-        while scan.next_stored()?.is_some() {
+        while scan.next_key()?.is_some() {
             keys += 1;
         }
         Ok(keys)
@@ -194,7 +194,7 @@ impl Counting {
                 }
                 continue;
             };
-            match scan.next()? {
+            match scan.next_stored()? {
                 Some((_, value)) => self.counter.add(Keyspace(self.keyspace), value.expiry),
                 None => {
                     self.scan = None;

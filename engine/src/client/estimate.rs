@@ -48,9 +48,9 @@ impl Client {
         }
         let mut scan = self.skipping_damaged_blocks().scan_within(snapshot, ScanRange { reverse: false, ..range })?;
         let mut exact = Estimate::default();
-        while let Some((key, stored)) = scan.next_stored()? {
+        while let Some((key, stored, len)) = scan.next_measured()? {
             exact.keys += 1;
-            exact.bytes += self.entry_bytes(snapshot, keyspace, key, stored)?;
+            exact.bytes += self.entry_bytes(snapshot, keyspace, key, stored)? + (len - stored.bytes.len()) as u64;
         }
         Ok(exact)
     }

@@ -5,6 +5,7 @@
 
 mod cache_limits;
 pub(crate) mod calls;
+mod cold_reads;
 mod commit;
 mod count;
 mod cross_shard;
@@ -45,6 +46,7 @@ pub(crate) use load::Loads;
 pub use load::{Load, LoadMonitor, LoadOrder, LoadPhase, LoadProgress};
 pub use lock::{Acquire, LockCursor, LockFilter, LockHandle, NewSession};
 pub use pinned::PinnedValue;
+pub use read::Reads;
 pub use read_view::Look;
 pub use scan::{Scan, ScanRange, Snapshot};
 pub use transaction::UpdateResults;

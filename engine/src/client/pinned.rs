@@ -14,8 +14,9 @@ use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
 use corering_base::now::Now;
 use corering_base::value::{Value, ValueRef};
 use corering_lsm::read_state::ReadState;
+use corering_runtime::OnMiss;
 
-use super::{Client, Snapshot};
+use super::{Client, Reads, Snapshot};
 use crate::shard::read_view::live;
 
 /// A value that refers to the engine's memory. It dereferences to its bytes.
@@ -68,32 +69,44 @@ impl Deref for PinnedValue {
 impl Client {
     /// Like [`Client::get`], but borrows a value of more than 1 KiB instead of copying it.
     pub fn get_pinned(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<PinnedValue>> {
-        let (state, at) = self.view_for_read(keyspace, key)?.latest();
-        self.pin(&state, keyspace, key, at, || self.shared.clock.now())
+        self.reads(OnMiss::Wait).get_pinned(keyspace, key)
     }
 
     /// Like [`Client::get_at`], but borrows the value instead of copying it. The value may outlive
     /// the snapshot.
     pub fn get_pinned_at(&self, snapshot: &Snapshot, keyspace: Keyspace, key: &[u8]) -> Result<Option<PinnedValue>> {
-        let view = &self.handle_of(key).view;
+        self.reads(OnMiss::Wait).get_pinned_at(snapshot, keyspace, key)
+    }
+}
+
+impl Reads<'_> {
+    /// See [`Client::get_pinned`].
+    pub fn get_pinned(self, keyspace: Keyspace, key: &[u8]) -> Result<Option<PinnedValue>> {
+        let (state, at) = self.client.view_for_read(keyspace, key)?.latest();
+        self.pin(&state, keyspace, key, at, || self.client.shared.clock.now())
+    }
+
+    /// See [`Client::get_pinned_at`].
+    pub fn get_pinned_at(self, snapshot: &Snapshot, keyspace: Keyspace, key: &[u8]) -> Result<Option<PinnedValue>> {
+        let view = &self.client.handle_of(key).view;
         let (state, at) = view.at(snapshot.read_ts(view.id));
-        snapshot.check_intents(keyspace, key, at, &*self.shared.clock)?;
+        snapshot.check_intents(keyspace, key, at, &*self.client.shared.clock)?;
         self.pin(&state, keyspace, key, at, || snapshot.now())
     }
 
     fn pin(
-        &self,
+        self,
         state: &Arc<ReadState>,
         keyspace: Keyspace,
         key: &[u8],
         at: CommitTs,
         now: impl FnOnce() -> Now,
     ) -> Result<Option<PinnedValue>> {
-        self.begin_read(keyspace, key)?;
-        let Some(stored) = live(state.get(keyspace, key, at)?, now) else { return Ok(None) };
+        self.client.begin_read(keyspace, key)?;
+        let Some(stored) = live(state.look_up(keyspace, key, at, self.on_miss)?, now) else { return Ok(None) };
         let ValueRef { bytes, kind, expiry, version } = stored;
         Ok(Some(PinnedValue(match kind {
-            Kind::PIECES => Storage::Owned(self.assemble_value(state, keyspace, key, stored)?),
+            Kind::PIECES => Storage::Owned(self.client.assemble_value(state, keyspace, key, stored)?),
             _ if bytes.len() <= COPIED_LEN_MAX => Storage::Owned(stored.to_value()),
             _ => Storage::Borrowed { bytes: bytes.into(), kind, expiry, version, _state: Arc::clone(state) },
         })))

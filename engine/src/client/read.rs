@@ -9,10 +9,11 @@ use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind, ShardId};
 use corering_base::value::{Value, ValueRef};
 use corering_lsm::Lookup;
-use corering_lsm::collection::View;
 use corering_lsm::collection::pieces::reassemble;
 use corering_lsm::multi_get::{PendingGet, TOGETHER, prefetch_keys};
 use corering_lsm::read_state::ReadState;
+use corering_lsm::value_tables::is_reference;
+use corering_runtime::OnMiss;
 
 use super::{Client, Snapshot};
 use crate::shard::read_view::{Look, live};
@@ -27,13 +28,22 @@ impl ShardViews {
     /// Prefetches the memory that reading at most [`TOGETHER`] keys will touch, and returns their
     /// pending reads. `indexes` has the index of each key's state.
     #[inline]
-    fn prefetch<'a>(&'a self, keyspace: Keyspace, keys: &[&'a [u8]], indexes: &[u16]) -> Vec<PendingGet<'a>> {
+    fn prefetch<'a>(
+        &'a self,
+        keyspace: Keyspace,
+        keys: &[&'a [u8]],
+        indexes: &[u16],
+        on_miss: OnMiss,
+    ) -> Vec<PendingGet<'a>> {
         let start_get = |(key, index): (&&'a [u8], &u16)| {
             let (_, state, at) = &self.0[usize::from(*index)];
             PendingGet::new(state, keyspace, key, *at)
         };
         let mut gets: Vec<_> = keys.iter().zip(indexes).map(start_get).collect();
         prefetch_keys(&mut gets);
+        if self.0.iter().any(|(_, state, _)| !state.tables.values().is_empty()) {
+            gets.iter().for_each(|get| get.prefetch_value(on_miss));
+        }
         gets
     }
 }
@@ -51,15 +61,14 @@ impl Client {
     /// Like [`Client::get`], but passes the value to `f` by reference instead of copying it.
     #[inline]
     pub fn get_with<T>(&self, keyspace: Keyspace, key: &[u8], f: impl FnOnce(Option<ValueRef<'_>>) -> T) -> Result<T> {
-        let (state, at) = self.view_for_read(keyspace, key)?.latest();
-        let found = match self.shared.read_flags.load(Ordering::Acquire) {
-            0 => state.get(keyspace, key, at)?,
-            _ => self.get_and_record(&state, keyspace, key, at)?,
-        };
-        match live(found, || self.shared.clock.now()) {
-            Some(stored) if stored.kind == Kind::PIECES => self.with_assembled(&state, keyspace, key, stored, f),
-            found => Ok(f(found)),
-        }
+        self.reads(OnMiss::Wait).get_with(keyspace, key, f)
+    }
+
+    /// The point reads, with a choice of what happens if their data is not in memory.
+    #[doc(hidden)]
+    #[inline(always)]
+    pub fn reads(&self, on_miss: OnMiss) -> Reads<'_> {
+        Reads { client: self, on_miss }
     }
 
     /// Looks up a key while its access history is fetched from memory, and then records the access.
@@ -70,11 +79,13 @@ impl Client {
         keyspace: Keyspace,
         key: &[u8],
         at: CommitTs,
+        on_miss: OnMiss,
     ) -> Result<Lookup<'a>> {
         self.check_open()?;
         let access = self.shared.caches.begin_read(keyspace, key);
-        let found = state.get(keyspace, key, at);
-        if let Some(access) = access {
+        let found = state.get_stored(keyspace, key, at, on_miss);
+        // A read that missed is repeated.
+        if let Some(access) = access.filter(|_| found.is_ok()) {
             access.record();
         }
         found
@@ -83,20 +94,7 @@ impl Client {
     /// Returns the expiry of `key`, or `None` if the key does not exist. It does not assemble a
     /// value that is stored in pieces.
     pub fn expiry_of(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Expiry>> {
-        self.look(key, |look| Ok(look.value(keyspace, key)?.map(|value| value.expiry)))?
-    }
-
-    #[cold]
-    #[inline(never)]
-    fn with_assembled<T>(
-        &self,
-        state: &ReadState,
-        keyspace: Keyspace,
-        key: &[u8],
-        stored: ValueRef<'_>,
-        f: impl FnOnce(Option<ValueRef<'_>>) -> T,
-    ) -> Result<T> {
-        Ok(f(Some(self.assemble_value(state, keyspace, key, stored)?.lend())))
+        self.look(key, |look| Ok(look.stored(keyspace, key)?.map(|value| value.expiry)))?
     }
 
     /// Assembles a value that is stored in pieces. Every change of a piece also rewrites the value,
@@ -114,9 +112,7 @@ impl Client {
 
     /// Returns the values that several keys have at one moment.
     pub fn multi_get(&self, keyspace: Keyspace, keys: &[&[u8]]) -> Result<Vec<Option<Value>>> {
-        let mut values = Vec::with_capacity(keys.len());
-        self.multi_get_with(keyspace, keys, |value| values.push(value.map(ValueRef::to_value)))?;
-        Ok(values)
+        self.reads(OnMiss::Wait).multi_get(keyspace, keys)
     }
 
     /// Like [`Client::multi_get`], but passes each value to `f` by reference, in the order of
@@ -125,26 +121,9 @@ impl Client {
         &self,
         keyspace: Keyspace,
         keys: &[&[u8]],
-        mut f: impl FnMut(Option<ValueRef<'_>>),
+        f: impl FnMut(Option<ValueRef<'_>>),
     ) -> Result<()> {
-        if self.has_intents() {
-            keys.iter().try_for_each(|key| self.view_for_read(keyspace, key).map(drop))?;
-        }
-        let (mut indexes, now) = (vec![0; keys.len()], OnceCell::new());
-        let mut views = self.views_of(keys, &mut indexes);
-        self.align(&mut views);
-        for (keys, indexes) in keys.chunks(TOGETHER).zip(indexes.chunks(TOGETHER)) {
-            self.begin_reads(keyspace, keys)?;
-            for key in &views.prefetch(keyspace, keys, indexes) {
-                match live(key.get()?, || *now.get_or_init(|| self.shared.clock.now())) {
-                    Some(stored) if stored.kind == Kind::PIECES => {
-                        self.with_assembled(key.state, keyspace, key.key, stored, &mut f)?
-                    }
-                    found => f(found),
-                }
-            }
-        }
-        Ok(())
+        self.reads(OnMiss::Wait).multi_get_with(keyspace, keys, f)
     }
 
     /// Hints that `keys` are about to be read one by one. Their data is prefetched from memory and
@@ -153,7 +132,7 @@ impl Client {
         for keys in keys.chunks(TOGETHER) {
             self.shared.caches.prefetch(keyspace, keys);
             let mut indexes = [0; TOGETHER];
-            self.views_of(keys, &mut indexes).prefetch(keyspace, keys, &indexes);
+            self.views_of(keys, &mut indexes).prefetch(keyspace, keys, &indexes, OnMiss::Fail);
         }
     }
 
@@ -194,13 +173,115 @@ impl Client {
 
     /// Returns the value of `key` in a snapshot.
     pub fn get_at(&self, snapshot: &Snapshot, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
-        self.begin_read(keyspace, key)?;
-        let shard = &self.handle_of(key).view;
+        self.reads(OnMiss::Wait).get_at(snapshot, keyspace, key)
+    }
+}
+
+/// The point reads of a [`Client`]. With [`OnMiss::Fail`], a read of data that is not in memory
+/// fails with an error that holds a [`ColdRange`](corering_runtime::ColdRange).
+#[doc(hidden)]
+#[derive(Clone, Copy)]
+pub struct Reads<'a> {
+    pub(super) client: &'a Client,
+    pub(super) on_miss: OnMiss,
+}
+
+/// Whether the bytes of a stored value may be elsewhere: in a value table, or in pieces.
+#[inline(always)]
+fn is_indirect(stored: &ValueRef<'_>) -> bool {
+    stored.kind >= Kind::REFERENCE
+}
+
+impl Reads<'_> {
+    /// See [`Client::get`].
+    pub fn get(self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
+        self.get_with(keyspace, key, |value| value.map(ValueRef::to_value))
+    }
+
+    /// See [`Client::get_with`].
+    #[inline]
+    pub fn get_with<T>(self, keyspace: Keyspace, key: &[u8], f: impl FnOnce(Option<ValueRef<'_>>) -> T) -> Result<T> {
+        let Reads { client, on_miss } = self;
+        let (state, at) = client.view_for_read(keyspace, key)?.latest();
+        let found = match client.shared.read_flags.load(Ordering::Acquire) {
+            0 => state.get_stored(keyspace, key, at, on_miss)?,
+            _ => client.get_and_record(&state, keyspace, key, at, on_miss)?,
+        };
+        match live(found, || client.shared.clock.now()) {
+            Some(stored) if is_indirect(&stored) => self.with_whole(&state, keyspace, key, stored, f),
+            found => Ok(f(found)),
+        }
+    }
+
+    /// Calls `f` with the complete value that `stored` stands for.
+    #[cold]
+    #[inline(never)]
+    pub(super) fn with_whole<T>(
+        self,
+        state: &ReadState,
+        keyspace: Keyspace,
+        key: &[u8],
+        stored: ValueRef<'_>,
+        f: impl FnOnce(Option<ValueRef<'_>>) -> T,
+    ) -> Result<T> {
+        Ok(match stored.kind {
+            Kind::PIECES => f(Some(self.client.assemble_value(state, keyspace, key, stored)?.lend())),
+            _ if is_reference(&stored) => {
+                f(Some(state.tables.values().read(keyspace, key, stored, self.on_miss)?.resolve(stored)))
+            }
+            _ => f(Some(stored)),
+        })
+    }
+
+    /// See [`Client::multi_get`].
+    pub fn multi_get(self, keyspace: Keyspace, keys: &[&[u8]]) -> Result<Vec<Option<Value>>> {
+        let mut values = Vec::with_capacity(keys.len());
+        self.multi_get_with(keyspace, keys, |value| values.push(value.map(ValueRef::to_value)))?;
+        Ok(values)
+    }
+
+    /// See [`Client::multi_get_with`].
+    pub fn multi_get_with(
+        self,
+        keyspace: Keyspace,
+        keys: &[&[u8]],
+        mut f: impl FnMut(Option<ValueRef<'_>>),
+    ) -> Result<()> {
+        let Reads { client, on_miss } = self;
+        if client.has_intents() {
+            keys.iter().try_for_each(|key| client.view_for_read(keyspace, key).map(drop))?;
+        }
+        let (mut indexes, now) = (vec![0; keys.len()], OnceCell::new());
+        let mut views = client.views_of(keys, &mut indexes);
+        client.align(&mut views);
+        for (keys, indexes) in keys.chunks(TOGETHER).zip(indexes.chunks(TOGETHER)) {
+            client.begin_reads(keyspace, keys)?;
+            for key in &views.prefetch(keyspace, keys, indexes, on_miss) {
+                match live(key.get_stored(on_miss)?, || *now.get_or_init(|| client.shared.clock.now())) {
+                    Some(stored) if is_indirect(&stored) => {
+                        self.with_whole(key.state, keyspace, key.key, stored, &mut f)?
+                    }
+                    found => f(found),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// See [`Client::get_at`].
+    pub fn get_at(self, snapshot: &Snapshot, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
+        let Reads { client, on_miss } = self;
+        client.begin_read(keyspace, key)?;
+        let shard = &client.handle_of(key).view;
         let (state, at) = shard.at(snapshot.read_ts(shard.id));
-        snapshot.check_intents(keyspace, key, at, &*self.shared.clock)?;
-        let found = state.get(keyspace, key, at)?;
-        match live(found, || snapshot.now()) {
-            Some(stored) if stored.kind == Kind::PIECES => self.assemble_value(&state, keyspace, key, stored).map(Some),
+        snapshot.check_intents(keyspace, key, at, &*client.shared.clock)?;
+        match live(state.get_stored(keyspace, key, at, on_miss)?, || snapshot.now()) {
+            Some(stored) if stored.kind == Kind::PIECES => {
+                client.assemble_value(&state, keyspace, key, stored).map(Some)
+            }
+            Some(stored) if is_indirect(&stored) => {
+                self.with_whole(&state, keyspace, key, stored, |value| value.map(ValueRef::to_value))
+            }
             found => Ok(found.map(ValueRef::to_value)),
         }
     }

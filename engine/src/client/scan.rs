@@ -15,6 +15,7 @@ use corering_lsm::merge::Direction;
 use corering_lsm::merged_scan::{MergedScan, OwnershipFilter, ScanPart};
 use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
+use corering_lsm::value_tables::{is_reference, value_len};
 use corering_runtime::{Clock, LocalFuture};
 use corering_txn::TxError;
 use corering_txn::snapshots::RegisteredSnapshot;
@@ -241,9 +242,23 @@ impl Scan {
     /// set, and a value that is stored in pieces is not assembled.
     #[inline]
     pub fn next_key(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
-        Ok(self.next_stored()?.map(|(key, stored)| {
-            let kind = if stored.kind == Kind::PIECES { Kind::BYTES } else { stored.kind };
-            (key, ValueRef { bytes: &[], kind, ..stored })
+        self.rows += 1;
+        Ok(self.merged.next_stored()?.map(without_bytes))
+    }
+
+    /// Combines [`Scan::next_key`] and [`Scan::next_kept`].
+    pub fn next_key_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
+        self.rows += 1;
+        Ok(self.merged.next_stored_pinned()?.map(without_bytes))
+    }
+
+    /// Like [`Scan::next_stored`], but a large value is not read: its bytes are empty. Also returns
+    /// the length that they would have.
+    #[doc(hidden)]
+    pub fn next_measured(&mut self) -> Result<Option<(&[u8], ValueRef<'_>, usize)>> {
+        self.rows += 1;
+        Ok(self.merged.next_stored()?.map(|row @ (key, stored)| {
+            (key, if is_reference(&stored) { without_bytes(row).1 } else { stored }, value_len(&stored))
         }))
     }
 
@@ -257,6 +272,12 @@ impl Scan {
         self.merged.release();
         self.assembler.values.clear();
     }
+}
+
+#[inline]
+fn without_bytes<'a>((key, stored): (&'a [u8], ValueRef<'a>)) -> (&'a [u8], ValueRef<'a>) {
+    let kind = if stored.kind == Kind::PIECES || is_reference(&stored) { Kind::BYTES } else { stored.kind };
+    (key, ValueRef { bytes: &[], kind, ..stored })
 }
 
 impl Drop for Scan {

@@ -7,6 +7,7 @@ use corering_lsm::block_cache::BlockCache;
 use corering_lsm::merged_scan::MergedScan;
 use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
+use corering_lsm::value_tables::value_len;
 
 use super::candidates::Candidate;
 use super::pages::PageWalk;
@@ -64,7 +65,7 @@ impl Measurement {
         let (value_bytes, walk) = match &mut self.current {
             Some(current) => current,
             None => {
-                let Some((key, value)) = scan.next()? else { return Ok(Step::Finished) };
+                let Some((key, value)) = scan.next_stored()? else { return Ok(Step::Finished) };
                 if !owns(key) {
                     return Ok(Step::Continue);
                 }
@@ -74,7 +75,7 @@ impl Measurement {
                     Purpose::Add | Purpose::Subtract => PageWalk::new(self.range.keyspace, key, value),
                     Purpose::List => PageWalk::default(),
                 };
-                self.current.insert((value.bytes.len() as i64, walk))
+                self.current.insert((value_len(&value) as i64, walk))
             }
         };
         if walk.step(&self.state, self.at)? {

@@ -170,7 +170,9 @@ impl Meter {
         };
         let written = new_generation.and_then(|generation| pages.get(&(keyspace, key, generation)).copied());
         let new_pages = old_pages.filter(|_| keeps_pages).unwrap_or(0) + written.unwrap_or(0);
-        let sized = |value: ValueRef<'a>, pages: i64| (value, (key.len() + value.bytes.len()) as i64 + pages);
+        let sized = |value: ValueRef<'a>, pages: i64| {
+            (value, (key.len() + corering_lsm::value_tables::value_len(&value)) as i64 + pages)
+        };
         Ok(Change {
             hash,
             old: old.filter(is_counted).map(|old| sized(old, old_pages.unwrap_or(0))),

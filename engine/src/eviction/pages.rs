@@ -13,14 +13,14 @@ use corering_lsm::read_state::ReadState;
 /// Collections whose size a shard remembers.
 const CACHED_MAX: usize = 32 << 10;
 
-/// Returns a stored value, even if it has expired. A value in a damaged block has no size.
+/// Returns a stored value or its reference, even if it has expired. A value in a damaged block has no size.
 pub(super) fn stored<'a>(
     state: &'a ReadState,
     keyspace: Keyspace,
     key: &[u8],
     at: CommitTs,
 ) -> Result<Option<ValueRef<'a>>> {
-    match state.get(keyspace, key, at) {
+    match state.get_stored(keyspace, key, at, corering_runtime::OnMiss::Wait) {
         Ok(Lookup::Found(value)) => Ok(Some(value)),
         Ok(Lookup::Deleted { .. } | Lookup::Missing) | Err(Error::Corrupt { .. }) => Ok(None),
         Err(error) => Err(error),

@@ -120,6 +120,7 @@ fn create_database(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFil
         has_segment_marker: false,
         copied: None,
         disk_space: Arc::default(),
+        value_separation: Default::default(),
         clock: host.clock(),
         options: options.clone(),
     };

@@ -261,6 +261,11 @@ impl FollowerDb {
         Now { unix_ms: latest_ms, set_backs }
     }
 
+    /// Lets flushes and compactions write value tables while `condition` holds.
+    pub(crate) fn separate_values_if(&self, condition: impl Fn() -> bool + Send + Sync + 'static) {
+        self.db.home.value_separation.enable_if(condition);
+    }
+
     /// Whether enough proposals are queued to [apply](FollowerDb::apply) them.
     pub fn is_batch_full(&self) -> bool {
         let bytes: usize = self.unapplied.iter().map(Vec::len).sum();

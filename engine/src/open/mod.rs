@@ -115,9 +115,13 @@ async fn recover_database(
         has_segment_marker: superblock.has_segment_markers,
         copied,
         disk_space: Arc::default(),
+        value_separation: Default::default(),
         clock: group_clock.unwrap_or_else(|| root.clock()),
         options,
     };
+    if !superblock.is_replica {
+        home.value_separation.enable_if(|| true);
+    }
     let read_journal = || JournalContents::read(&fs, superblock.journal_salt, superblock.epoch, OpenMode::Direct);
     let workers = start_shards(host, &home, 0..superblock.shards, read_journal).await;
     let workers = workers.map_err(|error| if is_copy { copy_detector::add_copy_advice(error) } else { error })?;

@@ -78,6 +78,10 @@ impl Replica {
         let time = group.clock().unwrap_or_else(|| host.clock());
         let read_clock = Arc::new(ReadClock::new(Arc::clone(&time)));
         let following = FollowerDb::open(&host, options, time, Arc::clone(&read_clock) as _).await?;
+        let members = Arc::downgrade(&group);
+        following.separate_values_if(move || {
+            members.upgrade().is_some_and(|group| group.feature_level() >= corering_raft::FeatureLevel::VALUE_TABLES)
+        });
         let (shared, report) = following.read_only_client();
         let engine = Engine::of_follower(Arc::clone(&host), shared, report);
         // Entries that were compacted from the log are in this replica's tables.

@@ -88,8 +88,11 @@ impl Replica {
             |voter: &ChildVoter| Member { id: voter.child, node: voter.node, is_voter: true, metadata: [].into() };
         let mut members: Members = split.voters.iter().map(member).collect();
         members.sort_by_key(|member| member.id);
-        Bootstrap { cluster: split.cluster, id: own.child, members, last_included: LogId::default() }
-            .create_with(&host.fs(), algorithm)?;
+        Bootstrap { cluster: split.cluster, id: own.child, members, last_included: LogId::default() }.create_at_level(
+            &host.fs(),
+            algorithm,
+            self.group.feature_level(),
+        )?;
         forget_mark(&host.fs())
     }
 }

@@ -102,6 +102,10 @@ impl Losses<'_> {
         }
     }
 
+    fn add_lost_values(&mut self, dir: &Path, lost: &[Gap]) {
+        lost.iter().for_each(|gap| self.add_gap(dir, 0, "a large value is damaged or missing", gap));
+    }
+
     fn add_gap(&mut self, path: impl Into<PathBuf>, offset: u64, what: impl Into<String>, gap: &Gap) {
         let (what, keys) = match gap.has_range_tombstones() {
             true => (what.into() + "; it held range deletes, so keys that they deleted may reappear", None),
@@ -200,7 +204,8 @@ fn copy_backup(
     futures_lite::future::block_on(async {
         for shard in &root.shards {
             let runs = tables::salvage_backup_runs(&fs, &target, shard, losses).await?;
-            target.write_shard(shard.manifest.shard, Vec::new(), runs, root.at).await?;
+            let lost = target.write_shard(shard.manifest.shard, Vec::new(), runs, root.at).await?;
+            losses.add_lost_values(&fs.root(), &lost);
         }
         Ok((target, shards))
     })
@@ -225,7 +230,8 @@ async fn copy_shards(source_db: &SourceDb, target: &Target, losses: &mut Losses<
         log.replay.resolve_in_doubt(verdicts.as_ref().and_then(|verdicts| verdicts.get(at).copied().flatten()));
         let runs = tables::salvage_runs(source_db, target, shard, manifest.as_ref(), losses).await?;
         let newest = manifest.map_or(CommitTs::ZERO, |manifest| manifest.max_ts).max(log.replay.in_doubt.max_commit);
-        target.write_shard(shard, log.memtables(), runs, newest).await?;
+        let lost = target.write_shard(shard, log.memtables(), runs, newest).await?;
+        losses.add_lost_values(&source_db.fs.root().join(ShardPaths::of(shard).tables), &lost);
     }
     Ok(())
 }

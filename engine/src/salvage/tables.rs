@@ -12,7 +12,7 @@ use corering_base::options::Compression;
 use corering_format::backup::BackupShard;
 use corering_format::block::{BlockId, BlockRef};
 use corering_format::compressed::VerifiedBlock;
-use corering_format::manifest::{Manifest, TableMeta};
+use corering_format::manifest::{Manifest, TableMeta, TableRole};
 use corering_lsm::file::{Table, TableIdentity};
 use corering_lsm::gap::{Gap, SourceTable, write_gap};
 use corering_lsm::table_set::{Run, open_table};
@@ -99,7 +99,7 @@ async fn runs_without_manifest(
     }
     if !all.is_empty() {
         let full_path = source_db.fs.root().join(ShardPaths::of(shard).manifest);
-        losses.add(full_path, 0, "without the manifest, deleted keys may reappear if their tombstones were compacted away shortly before the damage");
+        losses.add(full_path, 0, "without the manifest, deleted keys may reappear if their tombstones were compacted away shortly before the damage, or if a table of large values has lost its footer");
     }
     all.sort_by_key(|(newest, id, _)| std::cmp::Reverse((*newest, *id)));
     Ok(all.into_iter().flat_map(|(_, _, runs)| runs).collect())
@@ -121,6 +121,11 @@ async fn salvage_table(
         Some(meta) => open_table(&*source_db.fs, &dir, db_id, shard, meta),
         None => open_without_manifest(&source_db.fs, &path, identity).map(Arc::new),
     };
+    // The blocks of a value table must not pass for keys. Without a manifest, only its footer tells.
+    let footer =
+        || Table::open_lazily(&*source_db.fs.open(&path, OpenMode::Read).ok()?, identity, source_db.fs.cipher()).ok();
+    let values = opened.is_err().then(footer).flatten().filter(|table| table.meta().has_values());
+    let meta = meta.or(values.as_ref().map(|table| table.meta()));
     intact_part(TableFile { fs: &source_db.fs, path: &path, identity, meta }, opened, target, losses).await
 }
 
@@ -144,9 +149,11 @@ async fn intact_part(
     let error = match opened {
         Ok(table) => {
             for number in 0..table.block_count() {
-                if let Err((offset, error)) = table.check_block(number)
-                    && let Some(gap) = Gap::from_block(&table, number)?
-                {
+                let Err((offset, error)) = table.check_block(number) else { continue };
+                // The merge finds out which large values were still needed.
+                if table.meta().has_values() {
+                    losses.add(&full_path, offset, error);
+                } else if let Some(gap) = Gap::from_block(&table, number)? {
                     losses.add_gap(&full_path, offset, error, &gap);
                 }
             }
@@ -160,11 +167,12 @@ async fn intact_part(
         .map(|bytes| IntactBlocks::find(&bytes, identity, meta, fs.cipher()))
         .unwrap_or_else(|_| IntactBlocks::all_lost(meta));
     let mut gaps = Vec::new();
-    for (offset, gap) in &intact.gaps {
+    let role = meta.map_or(TableRole::Keys, |meta| meta.role);
+    for (offset, gap) in intact.gaps.iter().filter(|_| role == TableRole::Keys) {
         losses.add_gap(&full_path, *offset, "blocks are damaged or missing", gap);
         gaps.push(write_gap_table(target, shard, gap).await?);
     }
-    Ok((intact.write(target, shard, fs.cipher()).await?, gaps))
+    Ok((intact.write(target, shard, role, fs.cipher()).await?, gaps))
 }
 
 /// In a restored database, a table may have been written by another database.
@@ -273,11 +281,18 @@ impl IntactBlocks {
     }
 
     /// Writes the blocks as a table of the new database. `None` if there are none.
-    async fn write(&self, target: &Target, shard: ShardId, cipher: Option<&Cipher>) -> Result<Option<Arc<Table>>> {
+    async fn write(
+        &self,
+        target: &Target,
+        shard: ShardId,
+        role: TableRole,
+        cipher: Option<&Cipher>,
+    ) -> Result<Option<Arc<Table>>> {
         let Some(bytes) = self.bytes.as_ref().filter(|_| !self.blocks.is_empty()) else { return Ok(None) };
         let (identity, dir) = (target.identity(shard), ShardPaths::of(shard).tables);
         let mut writer =
-            TableWriter::create(Rc::clone(&target.executor), &*target.fs, &dir, identity, 1, Compression::default())?;
+            TableWriter::create(Rc::clone(&target.executor), &*target.fs, &dir, identity, 1, Compression::default())?
+                .with_role(role);
         let mut last: Option<Key> = None;
         for (at, len, id) in &self.blocks {
             let Some(opened) = open_block(&bytes[*at..], *len, *id, cipher) else { continue };

@@ -18,10 +18,12 @@ use corering_format::mirror_file::MirrorFile;
 use corering_format::placement::routing_key;
 use corering_format::superblock::Superblock;
 use corering_lsm::Memtable;
-use corering_lsm::compaction::{Retention, RunTarget, TABLE_BYTES, WriteExtent, write_run};
+use corering_lsm::compaction::{Retention, RunTarget, TABLE_BYTES, WriteExtent, write_run_as};
 use corering_lsm::file::TableIdentity;
+use corering_lsm::gap::Gap;
+use corering_lsm::run_builder::{LargeValues, RunLayout};
 use corering_lsm::source::Source;
-use corering_lsm::table_set::Run;
+use corering_lsm::table_set::{Run, TableSet};
 use corering_runtime::host::has_entries;
 use corering_runtime::{Executor, Fs, Host, InlineExecutor};
 
@@ -100,17 +102,17 @@ impl Target {
     }
 
     /// Merges all sources, newest first, into one run and lists it in the shard's manifest.
-    /// `newest` is the old shard's last commit.
+    /// `newest` is the old shard's last commit. Returns the keys whose large values are lost.
     pub async fn write_shard(
         &self,
         shard: ShardId,
         memtables: Vec<Arc<Memtable>>,
         runs: Vec<Run>,
         newest: CommitTs,
-    ) -> Result<()> {
-        let paths = ShardPaths::of(shard);
+    ) -> Result<Vec<Gap>> {
+        let (paths, tables) = (ShardPaths::of(shard), TableSet::new(runs));
         let sources: Vec<Source> =
-            memtables.into_iter().map(Source::Memtable).chain(runs.into_iter().map(Source::Run)).collect();
+            memtables.into_iter().map(Source::Memtable).chain(tables.runs().iter().cloned().map(Source::Run)).collect();
         let is_own = |keyspace: Keyspace, key: &[u8]| {
             self.keyspaces.borrow_mut().insert(keyspace);
             self.ring.owner_of_key(routing_key(keyspace, key)) == shard
@@ -135,8 +137,9 @@ impl Target {
             progress: None,
             extent: WriteExtent::Full,
         };
-        let written = write_run(&sources, target, &retention).await?;
-        drop(sources);
+        let layout = RunLayout { large_values: LargeValues::Inline(tables.values()), table_bytes_min: 0 };
+        let written = write_run_as(&sources, target, &retention, layout).await?;
+        drop((sources, tables));
         // The tables rebuilt from corrupt ones are no longer needed.
         for id in 1..first {
             let path = paths.table(id);
@@ -147,6 +150,7 @@ impl Target {
         sync_dir(&self.fs, &paths.tables)?;
         let runs = if written.tables.is_empty() { Vec::new() } else { vec![written.tables] };
         let (next_file, max_ts) = (manifest.next_file.max(self.next_file.get()), manifest.max_ts.max(newest));
-        mirror.save(&Manifest { runs, next_file, max_ts, ..manifest }.encode()?)
+        mirror.save(&Manifest { runs, next_file, max_ts, ..manifest }.encode()?)?;
+        Ok(written.lost_values)
     }
 }

@@ -234,7 +234,11 @@ async fn prepare_memory(tasks: &ShardTasks) {
 /// Waits until there may be a memtable to flush. Frees the pooled memory if the wait is long.
 async fn wait_for_flush_work(tasks: &ShardTasks) {
     let handle = &tasks.handle;
-    let memory = handle.with_core(|core| core.memory_pool());
+    let (memory, has_sealed, burst_left) =
+        handle.with_core(|core| (core.memory_pool(), core.sealed_count() > 0, core.burst_time_left()));
+    if has_sealed {
+        return or(handle.memtable_flush.wait(), tasks.executor.sleep(burst_left.unwrap_or_default())).await;
+    }
     if memory.is_busy() {
         let woken = async {
             handle.memtable_flush.wait().await;
@@ -279,6 +283,12 @@ async fn flush_memtables_once(tasks: &ShardTasks, has_failed: bool) -> Result<bo
     let (root, last) = (Arc::clone(&tasks.reservation.root), tasks.reservation.timestamps.last());
     off_core(&*tasks.executor, move || root.reserve_ahead_of(last)).await?;
     let memtables: Vec<_> = sealed.iter().rev().map(|s| Arc::clone(&s.memtable)).collect();
+    let manager = &tasks.table_manager;
+    manager
+        .wait_for_fewer_runs(&*tasks.executor, || {
+            manager.is_compaction_running() && !handle.with_core(|core| core.has_ended())
+        })
+        .await;
     let (pace, reported) = (Throttle::new(tasks.clock.monotonic_ns()), Cell::new(0));
     let report_progress = |parts| {
         if reported.replace(parts) != parts {
@@ -287,7 +297,8 @@ async fn flush_memtables_once(tasks: &ShardTasks, has_failed: bool) -> Result<bo
         if help_sort_for_scans(handle) {
             return Duration::ZERO;
         }
-        pace.pause_for(tasks.clock.monotonic_ns(), || handle.with_core(|core| core.flush_pace()))
+        let flush_pace = || manager.slowed_flush_pace().unwrap_or_else(|| handle.with_core(|core| core.flush_pace()));
+        pace.pause_for(tasks.clock.monotonic_ns(), flush_pace)
     };
     let progress = Progress::for_flush(&memtables, &report_progress);
     let replay_from = handle.with_core(|core| core.log().replay_from(end));
@@ -300,6 +311,9 @@ async fn flush_memtables_once(tasks: &ShardTasks, has_failed: bool) -> Result<bo
     tasks.publish_flush_space();
     handle.preallocate.set();
     handle.pump().set();
+    if let Some(slowed) = manager.slowed_flush_pace() {
+        tasks.executor.sleep(pace.last_pause(tasks.clock.monotonic_ns(), slowed)).await;
+    }
     Ok(true)
 }
 

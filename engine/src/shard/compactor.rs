@@ -34,6 +34,18 @@ const REMOVAL_MAX: Duration = Duration::from_secs(2);
 
 pub async fn compactor(tasks: Rc<ShardTasks>) {
     let handle = &tasks.handle;
+    let publish = |compacted| match compacted {
+        Ok(tables) => {
+            handle.with_core(|core| core.on_compaction_finished(&Ok(Some(tables)), 0));
+            handle.removal.set();
+        }
+        Err(error) => poison_if_fatal(handle, &error),
+    };
+    or(compact_in_turn(&tasks), tasks.table_manager.compact_newer_runs(&tasks.executor, publish, || false)).await;
+}
+
+async fn compact_in_turn(tasks: &ShardTasks) {
+    let handle = &tasks.handle;
     let weak = Arc::downgrade(handle);
     tasks.table_manager.on_disk_full(move || weak.upgrade().iter().for_each(|handle| handle.compaction.set()));
     let mut limits = CompactionLimits::default();
@@ -48,7 +60,12 @@ pub async fn compactor(tasks: Rc<ShardTasks>) {
                 tasks.shrink_log().await;
             }
         }
-        let limits_now = if waiters > 0 { CompactionLimits::FULL } else { limits };
+        let burst_left = handle.with_core(|core| core.burst_time_left());
+        let limits_now = match burst_left {
+            _ if waiters > 0 => CompactionLimits::FULL,
+            Some(_) if limits == CompactionLimits::default() => CompactionLimits::WRITE_BURST,
+            _ => limits,
+        };
         let pace = Throttle::new(tasks.clock.monotonic_ns());
         // Scan overhead counts towards this compaction, whatever triggered it.
         handle.scan_cost.set_compaction_bytes(tasks.table_manager.pending_compaction_bytes(limits_now));
@@ -74,7 +91,7 @@ pub async fn compactor(tasks: Rc<ShardTasks>) {
                 handle.scan_cost.reset();
                 limits = CompactionLimits::default();
             }
-            Ok(None) => limits = next_limits(&tasks, &mut sampled_ns).await,
+            Ok(None) => limits = next_limits(tasks, &mut sampled_ns, burst_left).await,
             Err(error) => {
                 poison_if_fatal(handle, &error);
                 if failures == 0 {
@@ -91,13 +108,17 @@ pub async fn compactor(tasks: Rc<ShardTasks>) {
 
 /// Waits until a compaction may be due, and returns its limits. Triggers are a memtable flush, scan
 /// overhead that justifies fewer runs than the default, and a high share of garbage.
-async fn next_limits(tasks: &ShardTasks, sampled_ns: &mut u64) -> CompactionLimits {
+async fn next_limits(tasks: &ShardTasks, sampled_ns: &mut u64, burst_left: Option<Duration>) -> CompactionLimits {
     let handle = &tasks.handle;
     if handle.scan_cost.set_compaction_bytes(tasks.table_manager.pending_compaction_bytes(CompactionLimits::SCANNED)) {
         return CompactionLimits::SCANNED;
     }
     let (_, bytes) = tasks.table_manager.size();
-    let is_full = tasks.table_manager.is_disk_full();
+    let is_full = tasks.table_manager.is_full();
+    if let Some(left) = burst_left.filter(|_| !is_full) {
+        or(handle.compaction.wait(), tasks.executor.sleep(left)).await;
+        return CompactionLimits::default();
+    }
     if bytes < GARBAGE_BYTES_MIN && !is_full {
         handle.compaction.wait().await;
         return CompactionLimits::default();
@@ -112,7 +133,7 @@ async fn next_limits(tasks: &ShardTasks, sampled_ns: &mut u64) -> CompactionLimi
     *sampled_ns = tasks.clock.monotonic_ns();
     // Flush first: compaction cannot use tombstones that are still in memtables.
     if tasks.has_much_garbage(is_full).await && tasks.flush_all_memtables().await.is_ok() {
-        CompactionLimits::FULL
+        CompactionLimits::RECLAIMING
     } else {
         CompactionLimits::default()
     }

@@ -217,10 +217,12 @@ impl Tx<'_> {
 
     /// Returns the stub of a key, even if the key has expired.
     fn stub_of(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Stub>> {
-        Ok(match self.shard_for(key)?.state.get(keyspace, key, CommitTs::MAX)? {
-            Lookup::Found(value) if value.kind >= Kind::FIRST_COLLECTION => Stub::decode(value.bytes),
-            Lookup::Found(_) | Lookup::Deleted { .. } | Lookup::Missing => None,
-        })
+        Ok(
+            match self.shard_for(key)?.state.get_stored(keyspace, key, CommitTs::MAX, corering_runtime::OnMiss::Wait)? {
+                Lookup::Found(value) if value.kind >= Kind::FIRST_COLLECTION => Stub::decode(value.bytes),
+                Lookup::Found(_) | Lookup::Deleted { .. } | Lookup::Missing => None,
+            },
+        )
     }
 
     /// Redoes a first batch of these edits where the pages lack them, and deletes them. Returns the

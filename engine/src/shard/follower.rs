@@ -229,9 +229,9 @@ impl<'a> FollowerShard<'a> {
             // Compaction cannot use tombstones that are still in memtables.
             self.start_flush().await;
             if self.shard.replay.full.is_empty() {
-                self.tables.compact(CompactionLimits::FULL);
+                self.tables.compact(CompactionLimits::RECLAIMING);
             } else {
-                self.tables.limits_after_flush.set(CompactionLimits::FULL);
+                self.tables.limits_after_flush.set(CompactionLimits::RECLAIMING);
             }
         } else if self.shard.table_manager.has_retired() {
             // Removes the tables that readers were still using after the last compaction.

@@ -24,9 +24,6 @@ use super::ShardHandle;
 use super::jobs::join_all;
 use super::table_manager::TableManager;
 
-/// With this compaction backlog, in sorted runs, a flush waits for the running compaction.
-const RUNS_BEHIND_MAX: usize = 16;
-const BACKLOG_POLL: Duration = Duration::from_millis(10);
 /// Readers' operations that run before the thread's other tasks get a turn.
 const PUMP_BURST: usize = 256;
 
@@ -64,7 +61,8 @@ impl FollowerTables {
             or(tables.stop_eviction.wait(), tables.evict_cached_blocks()).await;
             Ok(())
         });
-        tables.tasks.replace(vec![compactor, evictor]);
+        let newer = tables.spawn(async |tables| tables.compact_newer_runs().await);
+        tables.tasks.replace(vec![compactor, evictor, newer]);
         tables
     }
 
@@ -95,9 +93,9 @@ impl FollowerTables {
     /// Starts to flush the oldest memtables, given newest first.
     pub fn flush(self: &Rc<Self>, memtables: Vec<Arc<Memtable>>, log_end: Lsn) -> Pending<()> {
         self.spawn(async move |this| {
-            while this.is_compacting() && this.manager.runs_behind() >= RUNS_BEHIND_MAX {
-                this.executor.sleep(BACKLOG_POLL).await;
-            }
+            this.manager
+                .wait_for_fewer_runs(&*this.executor, || this.is_compacting() && !this.manager.is_disk_full())
+                .await;
             let progress = Progress::for_flush(&memtables, &|_| Duration::ZERO);
             let tables = this.manager.flush(&this.executor, &memtables, log_end, &progress).await?;
             this.publish_tables(tables, memtables.len());
@@ -154,6 +152,21 @@ impl FollowerTables {
         Ok(())
     }
 
+    async fn compact_newer_runs(&self) -> Result<()> {
+        let failure = RefCell::new(None);
+        let publish = |compacted| match compacted {
+            Ok(tables) => self.publish_tables(tables, 0),
+            Err(error) if is_transient(&error) || matches!(error, Error::Closed) => {}
+            Err(error) => {
+                failure.replace(Some(error));
+                self.manager.wake_newer_compactions();
+            }
+        };
+        let is_stopping = || self.is_stopping.get() || failure.borrow().is_some();
+        self.manager.compact_newer_runs(&self.executor, publish, is_stopping).await;
+        failure.take().map_or(Ok(()), Err)
+    }
+
     async fn evict_cached_blocks(&self) {
         loop {
             let excess = self.manager.wait_for_cache_excess().await;
@@ -173,6 +186,7 @@ impl FollowerTables {
         self.is_stopping.set(true);
         self.manager.cancels_compactions.set(true);
         [&self.handle.compaction, &self.stop_removal, &self.stop_eviction].into_iter().for_each(Event::set);
+        self.manager.wake_newer_compactions();
         let stopped = join_all(self.tasks.take()).await;
         self.manager.cancels_compactions.set(false);
         stopped.map(drop)

@@ -8,13 +8,13 @@ use std::rc::Rc;
 
 use corering_base::error::Result;
 use corering_base::event::Event;
-use corering_base::pending::{Pending, pending};
+use corering_base::pending::{Completer, Pending, pending};
 use corering_runtime::{LocalFuture, TaskClass};
 use parking_lot::Mutex;
 
 use super::background::ShardTasks;
 
-type Job = Box<dyn FnOnce(Rc<ShardTasks>) -> LocalFuture<'static, ()> + Send>;
+type Job = (TaskClass, Box<dyn FnOnce(Rc<ShardTasks>) -> LocalFuture<'static, ()> + Send>);
 
 /// The jobs that wait to be started on one shard.
 pub(crate) struct JobQueue {
@@ -34,12 +34,22 @@ impl JobQueue {
         job: impl AsyncFnOnce(&ShardTasks) -> Result<T> + Send + 'static,
     ) -> Pending<T> {
         let (completer, result) = pending(None);
-        let job: Job = Box::new(move |tasks| Box::pin(async move { completer.complete(job(&tasks).await) }));
+        self.start(TaskClass::Background, completer, job);
+        result
+    }
+
+    /// Like [`JobQueue::run`], as a task of any class.
+    pub fn start<T: Send + 'static>(
+        &self,
+        class: TaskClass,
+        completer: Completer<T>,
+        job: impl AsyncFnOnce(&ShardTasks) -> Result<T> + Send + 'static,
+    ) {
+        let job: Job = (class, Box::new(move |tasks| Box::pin(async move { completer.complete(job(&tasks).await) })));
         if let Some(waiting) = &mut *self.waiting.lock() {
             waiting.push_back(job);
         }
         self.arrived.set();
-        result
     }
 
     /// Refuses further jobs. Dropping the result fails the jobs that have not started.
@@ -60,14 +70,14 @@ impl JobQueue {
 pub(super) async fn start_jobs(tasks: Rc<ShardTasks>) {
     loop {
         tasks.handle.jobs.arrived.wait().await;
-        while let Some(job) = tasks.handle.jobs.pop() {
+        while let Some((class, job)) = tasks.handle.jobs.pop() {
             tasks.running_jobs.set(tasks.running_jobs.get() + 1);
             let own = Rc::clone(&tasks);
             let counted = async move {
                 job(Rc::clone(&own)).await;
                 own.running_jobs.set(own.running_jobs.get() - 1);
             };
-            tasks.executor.spawn(TaskClass::Background, Box::pin(counted));
+            tasks.executor.spawn(class, Box::pin(counted));
         }
     }
 }

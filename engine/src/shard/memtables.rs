@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace, Lsn};
@@ -19,9 +20,12 @@ use corering_wal::{Segment, SpaceClass};
 use super::core::{ShardCore, WriteRefusal};
 use super::pace::{Pace, URGENT};
 use super::request::Reply;
+use super::table_manager::table_sizes::check_size;
 
 /// Number of sealed memtables that may wait for a flush before writers stall.
 pub(super) const SEALED_MAX: usize = 4;
+/// During a write burst, a flush waits for this many.
+pub(super) const SEALED_PER_BURST_FLUSH: usize = SEALED_MAX - 1;
 /// Scheduling weight of background tasks by the number of sealed memtables, where the foreground
 /// has 1000. A higher weight slows writers down gradually, so that they need not stall.
 const WEIGHTS: [u32; SEALED_MAX + 1] = [BACKGROUND_WEIGHT, BACKGROUND_WEIGHT, 500, 1500, 4000];
@@ -87,6 +91,7 @@ impl ShardCore {
             return false;
         }
         if self.sealed.len() < SEALED_MAX {
+            self.burst.record_full_memtable(self.clock.monotonic_ns(), self.memory.bytes().min(self.memtable_bytes));
             self.seal_memtable();
             return false;
         }
@@ -147,7 +152,17 @@ impl ShardCore {
     /// twice the configured size, because they free space.
     #[inline]
     pub(super) fn check_memory(&self, space: SpaceClass) -> std::result::Result<(), WriteRefusal> {
+        if let Some(error) = self.size_error.as_ref().filter(|_| space == SpaceClass::Ordinary) {
+            return Err(WriteRefusal::Failed(error.clone()));
+        }
         self.flush_error.as_ref().map_or(Ok(()), |cause| self.check_memory_without_flushes(space, cause))
+    }
+
+    /// Refuses writes other than deletes while the tables have `bytes_max` or more.
+    pub(super) fn limit_size(&mut self, bytes_max: u64) {
+        self.table_bytes_max = bytes_max;
+        let dir = self.tables.tables().next().and_then(|table| table.path().parent());
+        self.size_error = dir.and_then(|dir| check_size(self.tables.bytes(), bytes_max, dir).err());
     }
 
     #[cold]
@@ -226,19 +241,32 @@ impl ShardCore {
     pub(super) fn checkpoint(&mut self, reply: Reply) {
         self.seal_memtable();
         match self.sealed.back() {
-            Some(last) => self.memtable_flush_waiters.push((last.end, reply)),
+            Some(last) => {
+                self.memtable_flush_waiters.push((last.end, reply));
+                self.outbox.kick_background = true;
+            }
             None => self.outbox.replies.push((reply, Ok(CommitTs::ZERO))),
         }
     }
 
     /// Returns the next memtables to flush together, oldest first. These are half of the sealed
-    /// ones, so that memory is freed before all are flushed.
+    /// ones, so that memory is freed before all are flushed, or several during a write burst.
     pub fn flush_candidates(&self) -> Vec<SealedMemtable> {
+        let can_wait = self.memtable_flush_waiters.is_empty() && !self.exceeds_memory_budget();
+        let count = match self.burst_time_left() {
+            Some(_) if can_wait && self.sealed.len() < SEALED_PER_BURST_FLUSH => 0,
+            Some(_) => self.sealed.len().min(SEALED_PER_BURST_FLUSH),
+            None => self.sealed.len().div_ceil(2),
+        };
         // Memtables that recovery filled share one end position. The log may only be trimmed there
         // once all of them are flushed.
-        let half = self.sealed.len().div_ceil(2);
-        let end = half.checked_sub(1).map(|last| self.sealed[last].end);
+        let end = count.checked_sub(1).map(|last| self.sealed[last].end);
         self.sealed.iter().take_while(|sealed| Some(sealed.end) <= end).cloned().collect()
+    }
+
+    /// See [`WriteBurst::time_left`](super::write_burst::WriteBurst::time_left).
+    pub(super) fn burst_time_left(&self) -> Option<Duration> {
+        self.burst.time_left(self.clock.monotonic_ns())
     }
 
     /// Sends `reply` once all sealed memtables up to `end` are flushed.

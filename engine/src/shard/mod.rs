@@ -55,6 +55,7 @@ pub mod tx;
 pub mod view;
 pub mod waits;
 mod watermark;
+mod write_burst;
 pub(crate) mod write_set;
 
 pub use collections::{After, Prefetcher};

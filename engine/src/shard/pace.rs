@@ -1,7 +1,7 @@
 //! Rate limiting of background work. Run without pauses, it would take CPU and disk bandwidth from
 //! writers.
 //!
-//! Guards: work that a request waits for, or soon will, is not throttled.
+//! Guards: work that a request waits for, or soon will, is throttled only to bound the sorted runs.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -18,6 +18,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(4);
 /// disk busy for several times its own length.
 const READERS_FIRST_FACTOR: u32 = 31;
 const READERS_FIRST_PAUSE_MAX: Duration = Duration::from_millis(100);
+/// The longest pause of a flush. Stalled writers wait for as long.
+const COMPACTION_FIRST_PAUSE_MAX: Duration = Duration::from_millis(25);
 
 /// A compaction's urgency rises by one for this many runs that are added while it is running.
 const RUNS_BEHIND: usize = 2;
@@ -34,6 +36,8 @@ pub(super) enum Pace {
     Urgency(u32),
     /// Readers need the disk (`read_priority.rs`) or the processors.
     ReadersFirst,
+    /// A flush gives way to compaction. It pauses for two to this power times as long as it ran.
+    CompactionFirst(u32),
 }
 
 /// The throttle of one background job.
@@ -59,6 +63,11 @@ impl Throttle {
         self.pause_for(now_ns, || Pace::Urgency(urgency()))
     }
 
+    /// The pause for the work since the last one, however short it was.
+    pub(super) fn last_pause(self, now_ns: u64, pace: Pace) -> Duration {
+        Throttle { work: Duration::ZERO, ..self }.pause_for(now_ns, || pace)
+    }
+
     /// Like [`Throttle::pause`], for a job that may give way to readers.
     pub(super) fn pause_for(&self, now_ns: u64, pace: impl FnOnce() -> Pace) -> Duration {
         let worked = Duration::from_nanos(now_ns.saturating_sub(self.began_ns.get()));
@@ -68,6 +77,7 @@ impl Throttle {
         let pause = match pace() {
             Pace::Urgency(urgency) => (worked * PAUSE_FACTOR.saturating_sub(urgency)).min(PAUSE_MAX),
             Pace::ReadersFirst => (worked * READERS_FIRST_FACTOR).min(READERS_FIRST_PAUSE_MAX),
+            Pace::CompactionFirst(power) => (worked * (1 << power.min(5))).min(COMPACTION_FIRST_PAUSE_MAX),
         };
         self.began_ns.set(now_ns + pause.as_nanos() as u64);
         pause

@@ -18,6 +18,7 @@ use futures_lite::future::or;
 
 use super::background::{ATTEMPTS, RETRY, ShardTasks};
 use super::core::ShardCore;
+use super::memtables::SEALED_MAX;
 use super::table_manager::disk_budget::flushed_size_max;
 
 /// Log files are freed after this long with few writes.
@@ -70,7 +71,8 @@ pub async fn segment_preallocator(tasks: Rc<ShardTasks>) {
         let (wanted, recycle_max, is_full) = tasks.handle.with_core(|core| {
             let log = core.log();
             // The segments that the next memtable flush frees, plus one.
-            let recycle_max = core.memtable_bytes / log.dir().segment_bytes + 1;
+            let memtables = core.burst_time_left().map_or(1, |_| SEALED_MAX as u64);
+            let recycle_max = core.memtable_bytes.saturating_mul(memtables) / log.dir().segment_bytes + 1;
             (log.segment_to_preallocate(), recycle_max, log.refuses_puts())
         });
         let too_many = tasks.retired.borrow().len() as u64 > recycle_max;

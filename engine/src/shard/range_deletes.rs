@@ -135,6 +135,7 @@ impl ShardCore {
             self.range_tombstones = self.range_tombstones.without_up_to(tables.dropped_tombstones());
         }
         self.tables = tables;
+        self.limit_size(self.table_bytes_max);
     }
 }
 

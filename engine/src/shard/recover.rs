@@ -5,7 +5,7 @@
 
 use std::path::Path;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Epoch, ShardId};
@@ -92,8 +92,25 @@ pub struct ShardEnv {
     pub copied: Option<CopyPoint>,
     /// The disk space that all shards need together.
     pub disk_space: Arc<DiskBudget>,
+    pub value_separation: ValueSeparation,
     pub clock: Arc<dyn Clock>,
     pub options: Options,
+}
+
+/// Decides whether new large values go to value tables. A replica sends its tables to the others,
+/// so all of them must be able to read these.
+#[derive(Clone, Default)]
+pub struct ValueSeparation(Arc<OnceLock<Box<dyn Fn() -> bool + Send + Sync>>>);
+
+impl ValueSeparation {
+    /// Without a call, values are never separated. Only the first call counts.
+    pub fn enable_if(&self, condition: impl Fn() -> bool + Send + Sync + 'static) {
+        let _ = self.0.set(Box::new(condition));
+    }
+
+    pub fn is_enabled(&self) -> bool {
+        self.0.get().is_some_and(|condition| condition())
+    }
 }
 
 impl ShardEnv {

@@ -23,7 +23,7 @@ use corering_txn::outcome::AbortFrom;
 
 use super::follower_edits::EditBuffer;
 use super::internal::InternalKeys;
-use super::memtables::SEALED_MAX;
+use super::memtables::SEALED_PER_BURST_FLUSH;
 use crate::prepared::record::PREPARED;
 
 /// A long replay logs its progress after this many records.
@@ -34,7 +34,7 @@ const PROGRESS_RECORDS: u64 = 1 << 20;
 const KEYS_FOR_ESTIMATE: u64 = 1 << 12;
 
 /// The pool keeps the memory of this many memtables for reuse, which is what one flush frees.
-const MEMTABLES_POOLED: u64 = SEALED_MAX as u64 / 2;
+const MEMTABLES_POOLED: u64 = SEALED_PER_BURST_FLUSH as u64;
 
 /// The state of a log replay. See the module documentation.
 pub struct Replay {

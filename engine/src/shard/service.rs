@@ -187,7 +187,7 @@ impl OfflineShard {
             Arc::clone(&ring),
             ring_version,
         );
-        let core = ShardCore::new(CoreParts {
+        let mut core = ShardCore::new(CoreParts {
             view: Arc::clone(&view),
             log,
             memory,
@@ -206,6 +206,7 @@ impl OfflineShard {
             skips_damage: env.options.skip_damaged_blocks,
             keeps_history: env.options.history_bytes > 0,
         });
+        core.limit_size(self.table_manager.bytes_max());
         let handle = Arc::new(ShardHandle::new(view, core, env.options.inbox_len, journal));
         let tasks = Rc::new(ShardTasks {
             handle: Arc::clone(&handle),

@@ -25,7 +25,7 @@ use corering_lsm::merged_scan::{MergedScan, OwnershipFilter, ScanPart};
 use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
 use corering_lsm::{KeyCount, KeyCounter, Lookup};
-use corering_runtime::Clock;
+use corering_runtime::{Clock, OnMiss};
 use corering_txn::TxNumber;
 use corering_txn::key_locks::KeyLocks;
 use corering_txn::lock::sessions::Sessions;
@@ -243,6 +243,30 @@ impl<'a> Tx<'a> {
 
     /// Like [`Tx::get`], but returns the value as it is stored: see [`Kind::PIECES`].
     pub fn stored(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>> {
+        self.read(keyspace, key, |part| part.state.get(keyspace, key, part.read_ts))
+    }
+
+    /// Like [`Tx::get`]. It can fail with a miss only if the key is in no memtable.
+    pub(crate) fn get_unless_cold(
+        &self,
+        keyspace: Keyspace,
+        key: &[u8],
+        on_miss: OnMiss,
+    ) -> Result<Option<ValueRef<'_>>> {
+        match self.read(keyspace, key, |part| part.state.look_up(keyspace, key, part.read_ts, on_miss))? {
+            Some(stored) if stored.kind == Kind::PIECES => self.assemble(keyspace, key, stored).map(Some),
+            found => Ok(found),
+        }
+    }
+
+    /// Returns this operation's own write of the key, or else what `look_up` finds in its shard.
+    #[inline(always)]
+    fn read<'s>(
+        &'s self,
+        keyspace: Keyspace,
+        key: &[u8],
+        look_up: impl FnOnce(&'s TxShard<'a>) -> Result<Lookup<'s>>,
+    ) -> Result<Option<ValueRef<'s>>> {
         if keyspace == PAGES
             && let Some(page) = self.modified_page(key)
         {
@@ -256,7 +280,7 @@ impl<'a> Tx<'a> {
             return Ok(None);
         }
         self.check_read_intents(keyspace, key)?;
-        Ok(match self.shards[at].state.get(keyspace, key, self.shards[at].read_ts)? {
+        Ok(match look_up(&self.shards[at])? {
             Lookup::Found(value) if !self.now().is_past(value.expiry, value.version) => Some(value),
             Lookup::Found(_) | Lookup::Deleted { .. } | Lookup::Missing => None,
         })
@@ -265,7 +289,7 @@ impl<'a> Tx<'a> {
     /// Whether the key exists. A key in a corrupt block counts as existing, so that it can be
     /// deleted.
     pub fn has(&self, keyspace: Keyspace, key: &[u8]) -> Result<bool> {
-        match self.stored(keyspace, key) {
+        match self.read(keyspace, key, |part| part.state.get_stored(keyspace, key, part.read_ts, OnMiss::Wait)) {
             Err(Error::Corrupt { .. }) => Ok(true),
             found => Ok(found?.is_some()),
         }
@@ -346,7 +370,7 @@ impl<'a> Tx<'a> {
         let mut keys = count.keys;
         for (part, writes) in self.shards.iter().zip(&self.writes) {
             for OpRef { key, change, .. } in writes.ops().filter(|op| op.keyspace == keyspace) {
-                let before = part.state.get(keyspace, key, CommitTs::MAX)?;
+                let before = part.state.get_stored(keyspace, key, CommitTs::MAX, OnMiss::Wait)?;
                 let was_there = matches!(before, Lookup::Found(value) if !now.is_past(value.expiry, value.version));
                 let is_there = matches!(change, Op::Put { expiry, .. } if !expiry.is_past(now.unix_ms));
                 keys = (keys + u64::from(is_there)).saturating_sub(u64::from(was_there));
@@ -412,7 +436,7 @@ impl<'a> Tx<'a> {
     /// Deletes a key if it has expired.
     pub(crate) fn remove_if_expired(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<ExpiryCheck> {
         let part = self.shard_for(key)?;
-        match part.state.get(keyspace, key, part.read_ts)? {
+        match part.state.get_stored(keyspace, key, part.read_ts, OnMiss::Wait)? {
             Lookup::Found(value) if self.now().is_past(value.expiry, value.version) => {
                 self.delete(keyspace, key)?;
                 Ok(ExpiryCheck::Removed)
@@ -448,7 +472,7 @@ impl<'a> Tx<'a> {
     }
 
     #[inline]
-    fn now(&self) -> &Now {
+    pub(crate) fn now(&self) -> &Now {
         self.now.get_or_init(|| self.context.clock.now())
     }
 
@@ -571,7 +595,7 @@ impl<'a> Tx<'a> {
             .ok_or_else(|| Error::CrossShard { first: self.shards[0].shard, other: owner })
     }
 
-    pub(super) fn shard_for(&self, key: &[u8]) -> Result<&'a TxShard<'a>> {
+    pub(crate) fn shard_for(&self, key: &[u8]) -> Result<&'a TxShard<'a>> {
         Ok(&self.shards[self.shard_index(key)?])
     }
 
@@ -579,7 +603,7 @@ impl<'a> Tx<'a> {
     /// do not count.
     pub fn last_change(&self, keyspace: Keyspace, key: &[u8]) -> Result<CommitTs> {
         let part = self.shard_for(key)?;
-        let last = part.state.get(keyspace, key, part.read_ts)?;
+        let last = part.state.get_stored(keyspace, key, part.read_ts, OnMiss::Wait)?;
         Ok(last.version().unwrap_or(CommitTs::ZERO))
     }
 

@@ -140,7 +140,7 @@ pub async fn scan_expiries(client: Client, executor: Rc<dyn Executor>, hub: Arc<
 }
 
 fn scan_key(state: &ReadState, hub: &WatchHub, scan: &ExpiryScan, key: &[u8]) -> Result<()> {
-    if let Lookup::Found(value) = state.get(scan.keyspace, key, CommitTs::MAX)?
+    if let Lookup::Found(value) = state.get_stored(scan.keyspace, key, CommitTs::MAX, corering_runtime::OnMiss::Wait)?
         && scan.wants(value.expiry)
     {
         hub.record_expiries(scan, vec![(key.to_vec(), value.expiry)]);

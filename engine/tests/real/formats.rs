@@ -12,7 +12,7 @@ use corering_engine::format::hold::{
     StoredHold, StoredSession, hold_key, parse_hold_key, parse_session_key, session_key,
 };
 use corering_engine::format::journal::{self, JournalPart, RecordWriter};
-use corering_engine::format::manifest::{ForeignWriter, KeyBound, Manifest, TableMeta};
+use corering_engine::format::manifest::{ForeignWriter, KeyBound, Manifest, TableMeta, TableRole};
 use corering_engine::format::mirror::{self, DecodedCopy};
 use corering_engine::format::record::{OpRef, RecordRef, encode, encoded_len};
 use corering_engine::format::segment::{self, DecodedSegmentHeader, SEGMENT_HEADER_LEN, SegmentHeader};
@@ -72,6 +72,7 @@ fn table((key, other): (Vec<u8>, Vec<u8>), numbers: [u64; 8]) -> TableMeta {
     let [id, bytes, entries, keys, deletes, min_ts, max_ts, ring_version] = numbers;
     let (lower, upper) = if key <= other { (key, other) } else { (other, key) };
     TableMeta {
+        role: TableRole::Keys,
         id,
         bytes,
         entries,

@@ -25,6 +25,7 @@ mod format_version;
 mod formats;
 mod hermitage;
 mod history;
+mod large_values;
 mod load_memory;
 mod lock_races;
 mod locks;

@@ -3,6 +3,7 @@
 
 mod backup;
 mod bulk_load;
+mod cold_reads;
 mod collections;
 mod compaction_parts;
 mod consensus;
@@ -19,6 +20,7 @@ mod growth;
 mod history;
 mod idle;
 mod joining;
+mod large_values;
 mod lock_deadlines;
 mod lock_history;
 mod locks;
@@ -43,6 +45,7 @@ mod silent_faults;
 mod sole_leader;
 mod space;
 mod stall;
+mod steady_state;
 #[path = "../support/mod.rs"]
 mod support;
 mod txn;

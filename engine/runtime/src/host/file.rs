@@ -196,7 +196,9 @@ impl File for HostFile {
 
     fn map(&self) -> io::Result<Mapping> {
         self.map_tag.mark(&self.file);
-        Ok(Arc::new(map::map_file(&self.file, &self.memory_pressure)?))
+        let kept = map::spare_descriptor(&self.file).filter(|_| !self.direct);
+        let kept = kept.map(|file| HostFile::new(file, self.path.clone(), false, &self.memory_pressure, self.map_tag));
+        Ok(Arc::new(map::map_file(&self.file, kept, &self.memory_pressure)?))
     }
 
     fn is_mapped_elsewhere(&self) -> bool {

@@ -1,27 +1,35 @@
-//! Read-only memory mappings of whole files, with explicit prefetching.
+//! Read-only memory mappings of whole files, and reads of their bytes through the page cache.
 //!
-//! Guards: a page fault reads only its own page from disk. A fetch is a single request. It includes
-//! the surrounding window while memory allows, so a database that fits is soon cached. After an
-//! eviction is observed, it covers only the requested range.
+//! Guards: a page fault reads only its own page from disk. A read that misses is a single request.
+//! It includes the surrounding window while memory allows, so a database that fits is soon cached.
+//! After an eviction is observed, or if the files exceed the memory, it covers only the requested
+//! range. Mappings keep their files open only within a share of the process's descriptors.
 
 #![allow(unsafe_code)]
 
 use std::fs::File;
 use std::io;
 use std::ops::{Deref, Range};
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use memmap2::{Advice, Mmap};
 
+use super::file::HostFile;
 use super::sys;
-use crate::{BLOCK, Mapped};
+use crate::{BLOCK, File as _, Mapped, short_read_error};
 
 /// The read-around window: one block per bit of a word. Twice and half this size were both slower
 /// where fresh memory is expensive.
 const WINDOW_BYTES: usize = u32::BITS as usize * BLOCK;
 /// The number of fetches for which memory pressure is assumed after an eviction is observed.
 const PRESSURE_FETCHES: u32 = 1 << 16;
+/// Mappings leave all but this fraction of the descriptors to the rest of the process.
+const DESCRIPTORS_DIVISOR: u64 = 4;
+/// Under a limit below the first number, they take at most the second.
+const DESCRIPTORS_AMPLE: u64 = 1 << 16;
+const DESCRIPTORS_FEW: u64 = 256;
 
 /// An estimate of page cache pressure.
 #[derive(Default)]
@@ -29,6 +37,9 @@ pub struct MemoryPressure {
     /// The number of further fetches that assume memory is short.
     fetches_left: AtomicU32,
     read_misses: AtomicU64,
+    mapped_bytes: AtomicU64,
+    /// The memory of the machine or cgroup. Zero until it is needed.
+    memory: AtomicU64,
 }
 
 impl MemoryPressure {
@@ -44,6 +55,14 @@ impl MemoryPressure {
         self.fetches_left.load(Ordering::Relaxed) > 0
     }
 
+    /// Whether the page cache could hold all mapped files.
+    fn files_fit(&self) -> bool {
+        if self.memory.load(Ordering::Relaxed) == 0 {
+            self.memory.store(super::cgroup::memory().max(1), Ordering::Relaxed);
+        }
+        self.mapped_bytes.load(Ordering::Relaxed) <= self.memory.load(Ordering::Relaxed)
+    }
+
     /// Concurrent updates may be lost.
     fn record_fetch(&self) {
         let left = self.fetches_left.load(Ordering::Relaxed);
@@ -57,12 +76,22 @@ impl MemoryPressure {
 pub struct MappedFile {
     /// `None` for an empty file.
     map: Option<Mmap>,
+    /// The same file twice, as a descriptor and for an executor.
+    file: Option<(Arc<HostFile>, Arc<dyn crate::File>)>,
+    /// The process that opened `file`.
+    pid: u32,
     /// One bit for each block that was fetched.
     fetched: Box<[AtomicU32]>,
     /// Start and end of the last readahead. Only a hint: pages wrongly assumed resident are faulted
     /// in one at a time.
     ahead: [AtomicUsize; 2],
     memory_pressure: Arc<MemoryPressure>,
+}
+
+impl Drop for MappedFile {
+    fn drop(&mut self) {
+        self.memory_pressure.mapped_bytes.fetch_sub(self.len() as u64, Ordering::Relaxed);
+    }
 }
 
 impl Deref for MappedFile {
@@ -73,20 +102,46 @@ impl Deref for MappedFile {
 }
 
 impl MappedFile {
-    /// Starts reading the range unless it is resident. Returns the mask of blocks in its first
-    /// window that will be loaded.
-    fn start_read(&self, map: &Mmap, range: &Range<usize>) -> u32 {
-        let (window, bit) = window_and_bit(range);
-        if sys::is_resident(&map[range.clone()]) {
-            return bit;
-        }
+    /// A forked child may have closed the descriptor, and have another file under its number.
+    fn descriptor(&self) -> Option<&HostFile> {
+        self.file.as_ref().filter(|_| self.pid == std::process::id()).map(|(file, _)| &**file)
+    }
+
+    /// Starts reading the window around a range that is not resident, if memory allows. Returns the
+    /// mask of the blocks in its first window that will be loaded.
+    fn read_around(&self, map: &Mmap, range: &Range<usize>) -> Option<u32> {
         self.note_absent(range);
-        if self.memory_pressure.is_active() {
-            advise_will_need(map, range.clone());
-            return bit;
+        if self.memory_pressure.is_active() || self.is_ahead(range) || !self.memory_pressure.files_fit() {
+            return None;
         }
+        let window = window_and_bit(range).0;
         advise_will_need(map, window * WINDOW_BYTES..range.end.max((window + 1) * WINDOW_BYTES).min(map.len()));
-        u32::MAX
+        Some(u32::MAX)
+    }
+
+    /// Fills `buf` if all of it is in the page cache.
+    fn read_resident(&self, map: &Mmap, range: &Range<usize>, buf: &mut [u8]) -> io::Result<bool> {
+        self.memory_pressure.record_fetch();
+        let attempt = self.descriptor().map(|file| sys::read_without_waiting(file, range.start as u64, buf));
+        match attempt {
+            Some(Ok(len)) if len == buf.len() => {}
+            Some(Ok(_)) => return Ok(false),
+            Some(Err(error)) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
+            // Some file systems cannot tell whether a read would wait.
+            Some(Err(_)) | None if sys::is_resident(&map[range.clone()]) => self.read_waiting(map, range, buf)?,
+            Some(Err(_)) | None => return Ok(false),
+        }
+        self.mark_fetched(range, window_and_bit(range).1);
+        Ok(true)
+    }
+
+    fn read_waiting(&self, map: &Mmap, range: &Range<usize>, buf: &mut [u8]) -> io::Result<()> {
+        if let Some(file) = self.descriptor() {
+            return file.read_all_blocking(range.start as u64, buf);
+        }
+        self.load_blocking(range.clone())?;
+        buf.copy_from_slice(&map[range.clone()]);
+        Ok(())
     }
 
     /// Marks `blocks` of the window in which the range starts.
@@ -105,8 +160,7 @@ impl MappedFile {
         }
     }
 
-    /// Whether the range is covered by the last readahead. Asking the kernel for each block would
-    /// take a quarter of a scan's time.
+    /// Whether the range is covered by the last readahead.
     fn is_ahead(&self, range: &Range<usize>) -> bool {
         self.ahead[0].load(Ordering::Relaxed) <= range.start && range.end <= self.ahead[1].load(Ordering::Relaxed)
     }
@@ -122,35 +176,51 @@ fn window_and_bit(range: &Range<usize>) -> (usize, u32) {
 }
 
 impl Mapped for MappedFile {
-    fn fetch(&self, range: Range<usize>) {
-        let Some(map) = self.map_containing(&range) else { return };
-        self.memory_pressure.record_fetch();
-        let is_one_page = range.start / BLOCK == (range.end - 1) / BLOCK;
-        let blocks = if is_one_page && self.memory_pressure.is_active() || self.is_ahead(&range) {
-            // A page fault loads exactly this block.
-            window_and_bit(&range).1
-        } else {
-            self.start_read(map, &range)
-        };
+    fn read(&self, at: usize, buf: &mut [u8]) -> io::Result<()> {
+        let range = at..at + buf.len();
+        let map = self.map_containing(&range).ok_or_else(|| short_read_error(0, buf.len()))?;
+        if self.read_resident(map, &range, buf)? {
+            return Ok(());
+        }
+        let blocks = self.read_around(map, &range);
+        self.read_waiting(map, &range, buf)?;
         // Mark the blocks only after the data has arrived, so that a concurrent reader does not
         // mistake them for evicted.
-        std::hint::black_box(map[range.start]);
-        self.mark_fetched(&range, blocks);
+        self.mark_fetched(&range, blocks.unwrap_or(window_and_bit(&range).1));
+        Ok(())
+    }
+
+    fn try_read(&self, at: usize, buf: &mut [u8]) -> io::Result<bool> {
+        let range = at..at + buf.len();
+        let map = self.map_containing(&range).ok_or_else(|| short_read_error(0, buf.len()))?;
+        let is_read = self.read_resident(map, &range, buf)?;
+        if !is_read {
+            self.read_around(map, &range);
+        }
+        Ok(is_read)
+    }
+
+    fn is_resident(&self, range: Range<usize>) -> bool {
+        self.map_containing(&range).is_none_or(|map| sys::is_resident(&map[range]))
+    }
+
+    fn file(&self) -> Option<&Arc<dyn crate::File>> {
+        self.file.as_ref().map(|(_, file)| file)
     }
 
     fn fetch_sampled(&self, range: Range<usize>) {
-        let Some(map) = self.map_containing(&range) else { return };
-        if sys::is_resident(&map[range.clone()]) {
-            return self.mark_fetched(&range, window_and_bit(&range).1);
+        if !self.is_resident(range.clone()) {
+            self.memory_pressure.read_misses.fetch_add(1, Ordering::Relaxed);
+            self.note_absent(&range);
         }
-        self.memory_pressure.read_misses.fetch_add(1, Ordering::Relaxed);
-        self.note_absent(&range);
-        self.fetch(range);
     }
 
     fn begin_fetch(&self, range: Range<usize>) {
-        if let Some(map) = self.map_containing(&range) {
-            self.start_read(map, &range);
+        if let Some(map) = self.map_containing(&range)
+            && !sys::is_resident(&map[range.clone()])
+            && self.read_around(map, &range).is_none()
+        {
+            advise_will_need(map, range);
         }
     }
 
@@ -170,14 +240,25 @@ impl Mapped for MappedFile {
         let Some(map) = self.map_containing(&range) else { return Ok(()) };
         // Issue large requests first. The kernel then waits for each page and maps it.
         advise_will_need(map, range.clone());
+        self.populate(range)
+    }
+
+    fn populate(&self, range: Range<usize>) -> io::Result<()> {
+        let Some(map) = self.map_containing(&range) else { return Ok(()) };
         match map.advise_range(Advice::PopulateRead, range.start, range.len()) {
             // Linux before 5.14 lacks `MADV_POPULATE_READ`. Touching each page also waits for it.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 map[range.clone()].iter().step_by(BLOCK).for_each(|byte| _ = std::hint::black_box(*byte));
             }
+            // The kernel reports what would have been a signal as a bad address.
+            Err(error) if error.raw_os_error() == Some(libc::EFAULT) => {
+                return Err(io::Error::from_raw_os_error(libc::EIO));
+            }
             loaded => loaded?,
         }
-        for window in range.start.div_ceil(WINDOW_BYTES)..range.end / WINDOW_BYTES {
+        self.mark_fetched(&range, window_and_bit(&range).1);
+        let end = if range.end == map.len() { self.fetched.len() } else { range.end / WINDOW_BYTES };
+        for window in range.start.div_ceil(WINDOW_BYTES)..end {
             self.fetched[window].store(u32::MAX, Ordering::Relaxed);
         }
         Ok(())
@@ -193,12 +274,21 @@ fn advise_will_need(map: &Mmap, range: Range<usize>) {
     let _ = map.advise_range(Advice::WillNeed, range.start, range.len());
 }
 
-pub fn map_file(file: &File, memory_pressure: &Arc<MemoryPressure>) -> io::Result<MappedFile> {
+/// Another descriptor of the file, unless the process has used its share for mappings. The kernel
+/// returns the lowest free number, which therefore measures the use.
+pub fn spare_descriptor(file: &File) -> Option<File> {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
+    let share = (limit / DESCRIPTORS_DIVISOR).min(if limit < DESCRIPTORS_AMPLE { DESCRIPTORS_FEW } else { u64::MAX });
+    file.try_clone().ok().filter(|copy| u64::from(copy.as_raw_fd().unsigned_abs()) < share)
+}
+
+/// Maps a file. `kept` is the same file, which then serves the reads that may miss.
+pub fn map_file(file: &File, kept: Option<HostFile>, memory_pressure: &Arc<MemoryPressure>) -> io::Result<MappedFile> {
     let len = usize::try_from(file.metadata()?.len()).map_err(|_| io::Error::from_raw_os_error(libc::EFBIG))?;
     let fetched = (0..len.div_ceil(WINDOW_BYTES)).map(|_| AtomicU32::new(0)).collect();
-    let memory_pressure = Arc::clone(memory_pressure);
+    let (memory_pressure, pid) = (Arc::clone(memory_pressure), std::process::id());
     if len == 0 {
-        return Ok(MappedFile { map: None, fetched, ahead: Default::default(), memory_pressure });
+        return Ok(MappedFile { map: None, file: None, pid, fetched, ahead: Default::default(), memory_pressure });
     }
     // SAFETY: mapped files are written once and never modified while the directory is locked. The
     // table manager truncates one only after its mapping has no readers left. Anyone else who can
@@ -207,14 +297,15 @@ pub fn map_file(file: &File, memory_pressure: &Arc<MemoryPressure>) -> io::Resul
     // These are only performance hints.
     let _ = map.advise(Advice::Random);
     let _ = sys::disable_readahead(file);
-    Ok(MappedFile { map: Some(map), fetched, ahead: Default::default(), memory_pressure })
+    memory_pressure.mapped_bytes.fetch_add(len as u64, Ordering::Relaxed);
+    let file = kept.map(Arc::new).map(|file| (Arc::clone(&file), file as Arc<dyn crate::File>));
+    Ok(MappedFile { map: Some(map), file, pid, fetched, ahead: Default::default(), memory_pressure })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::fd::AsRawFd;
-
     use super::*;
+    use crate::host::map_lock::MapTag;
 
     /// Evicts the file from the page cache. Returns false if that has no effect, as on an in-memory
     /// file system.
@@ -233,45 +324,65 @@ mod tests {
     }
 
     #[test]
-    fn a_fetch_reads_around_until_an_eviction_is_observed() {
-        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        let path = dir.path().join("f");
-        std::fs::write(&path, vec![7; 8 * WINDOW_BYTES]).unwrap();
-        let file = File::options().read(true).write(true).open(&path).unwrap();
-        file.sync_all().unwrap();
-        let mapped = map_file(&file, &Arc::default()).unwrap();
-        if !evict(&mapped, &file) {
-            eprintln!("cannot evict pages on this file system: {}", path.display());
-            return;
+    fn a_read_reads_around_until_an_eviction_is_observed() {
+        for keeps_file in [true, false] {
+            let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+            let path = dir.path().join("f");
+            std::fs::write(&path, vec![7; 8 * WINDOW_BYTES]).unwrap();
+            let file = File::options().read(true).write(true).open(&path).unwrap();
+            file.sync_all().unwrap();
+            let (pressure, tag) = (Arc::default(), MapTag::random().unwrap());
+            let kept = HostFile::new(file.try_clone().unwrap(), path.clone(), false, &pressure, tag);
+            let mapped = map_file(&file, keeps_file.then_some(kept), &pressure).unwrap();
+            if !evict(&mapped, &file) {
+                eprintln!("cannot evict pages on this file system: {}", path.display());
+                return;
+            }
+            check_reads(&mapped, &file);
         }
+    }
+
+    fn check_reads(mapped: &MappedFile, file: &File) {
         let map = mapped.map.as_ref().unwrap();
         let at = |block: usize, len: usize| block * BLOCK..(block + len) * BLOCK;
+        let read = |range: Range<usize>| {
+            let mut buf = vec![0; range.len()];
+            mapped.read(range.start, &mut buf).map(|()| assert!(buf.iter().all(|byte| *byte == 7)))
+        };
+        // Readahead is asynchronous.
+        let await_blocks = |expected: Vec<usize>| {
+            let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
+            while blocks(map).len() < expected.len() && std::time::Instant::now() < deadline {
+                std::thread::yield_now();
+            }
+            assert_eq!(blocks(map), expected);
+        };
 
         assert_eq!(map[at(70, 1)][0], 7);
         assert_eq!(blocks(map), [70], "a page fault loads only its own page");
-        mapped.fetch(at(130, 2));
-        assert_eq!(blocks(map), std::iter::once(70).chain(128..160).collect::<Vec<_>>());
-        assert!(!mapped.is_short_of_memory());
+        read(at(130, 2)).unwrap();
+        await_blocks(std::iter::once(70).chain(128..160).collect());
+        assert!(mapped.try_read(at(131, 1).start, &mut [0; 100]).unwrap() && !mapped.is_short_of_memory());
 
-        assert!(evict(&mapped, &file));
-        mapped.fetch(at(140, 2));
+        assert!(evict(mapped, file));
+        mapped.fetch_sampled(at(140, 2));
         assert!(mapped.is_short_of_memory(), "block 140 was loaded with 130 and then evicted");
-        mapped.fetch(at(10, 3));
+        read(at(140, 2)).unwrap();
+        read(at(10, 3)).unwrap();
         assert_eq!(blocks(map), [10, 11, 12, 140, 141]);
         mapped.fetch_ahead(at(200, 56));
         assert_eq!([199, 200, 254, 255].map(|block| mapped.is_ahead(&at(block, 2))), [false, true, true, false]);
-        assert_eq!(map[at(255, 1)][0], 7);
-        assert_eq!(blocks(map)[5..], (200..256).collect::<Vec<_>>());
+        await_blocks([10, 11, 12, 140, 141].into_iter().chain(200..256).collect());
 
-        assert!(evict(&mapped, &file));
+        assert!(evict(mapped, file));
         mapped.load_blocking(at(60, 100)).unwrap();
         assert_eq!(blocks(map), (60..160).collect::<Vec<_>>());
         mapped.fetch_sampled(at(100, 1));
-        assert_eq!(mapped.memory_pressure.read_misses(), 0);
-        mapped.fetch_sampled(at(170, 1));
         assert_eq!(mapped.memory_pressure.read_misses(), 1);
+        mapped.fetch_sampled(at(170, 1));
+        assert_eq!(mapped.memory_pressure.read_misses(), 2);
         mapped.load_blocking(at(0, 1000)).unwrap();
         file.set_len(0).unwrap();
-        assert!(mapped.load_blocking(at(60, 1)).is_err(), "no signal");
+        assert!(mapped.load_blocking(at(60, 1)).is_err() && read(at(60, 1)).is_err(), "no signal");
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! The mark is a shared lock on one byte, at an offset that identifies the directory handle. The
 //! lock belongs to the open file description, which a mapping keeps alive. It therefore ends with
-//! the last copy of the mapping in any process, and needs no descriptor.
+//! the last copy of the mapping in any process.
 
 #![allow(unsafe_code)]
 

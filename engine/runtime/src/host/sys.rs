@@ -8,7 +8,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use rustix::fs::{AtFlags, FallocateFlags, Statx, StatxFlags};
 
@@ -30,6 +30,11 @@ pub fn write_dsync(file: &File, offset: u64, bytes: &[u8]) -> io::Result<usize> 
     // SAFETY: `part` describes `bytes`, which outlives the call and is only read.
     let written = unsafe { libc::pwritev2(file.as_raw_fd(), &raw const part, 1, at, libc::RWF_DSYNC) };
     check(written as i64).map(|n| n as usize)
+}
+
+/// One `preadv2(RWF_NOWAIT)`: reads what is in the page cache, or fails with EAGAIN.
+pub fn read_without_waiting(file: &impl AsFd, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+    Ok(rustix::io::preadv2(file, &mut [io::IoSliceMut::new(buf)], offset, rustix::io::ReadWriteFlags::NOWAIT)?)
 }
 
 /// The process that has connected a Unix socket, or zero if it is outside this PID namespace.

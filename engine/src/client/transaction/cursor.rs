@@ -195,7 +195,7 @@ impl TransactionCursor {
                 self.preview_next(tx, direction)?;
             }
             let Some((key, write)) = self.next_write(&tx.writes, direction) else { break };
-            let order = self.stored.next_stored()?.map(|(stored, _)| direction.cmp_keys(stored, key));
+            let order = self.stored.next_key()?.map(|(stored, _)| direction.cmp_keys(stored, key));
             if order != Some(Ordering::Equal) {
                 self.stored.unread();
             }
@@ -224,7 +224,7 @@ impl TransactionCursor {
         if self.next_write(&tx.writes, direction).is_some_and(|(written, _)| direction.cmp_keys(written, key).is_le()) {
             return Ok(());
         }
-        let is_next = self.stored.next_stored()?.is_none_or(|(stored, _)| direction.cmp_keys(stored, key).is_ge());
+        let is_next = self.stored.next_key()?.is_none_or(|(stored, _)| direction.cmp_keys(stored, key).is_ge());
         self.stored.unread();
         if !is_next {
             return Ok(());

@@ -47,7 +47,7 @@ impl FollowerDb {
         }
         let sets: Vec<_> = self.handles.iter().map(|handle| Arc::clone(&handle.view.latest().0.tables)).collect();
         let shards = self.handles.iter().zip(&sets).map(|(handle, set)| {
-            let runs: Vec<_> = set.runs().iter().map(|run| run.tables().to_vec()).collect();
+            let runs: Vec<_> = set.all_runs().map(|run| run.tables().to_vec()).collect();
             describe_shard((superblock.db_id, superblock.ring_version), handle.view.id, self.through, &runs)
         });
         (BackupRoot { at: self.through, wall_ms: superblock.latest_ms, superblock, shards: shards.collect() }, sets)

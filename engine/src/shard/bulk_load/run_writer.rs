@@ -46,7 +46,7 @@ impl RunWriter {
     pub fn new(context: &LoadContext<'_>, version: CommitTs) -> RunWriter {
         RunWriter {
             version,
-            table_bytes: context.tasks.table_manager.table_bytes(),
+            table_bytes: context.tasks.table_manager.full_table_bytes(),
             uncompressed_bytes_max: FIRST_TABLE_BYTES,
             run: Run::new(Vec::new()),
             finishing: None,

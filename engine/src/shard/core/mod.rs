@@ -168,6 +168,10 @@ pub struct ShardCore {
     pub(super) compaction_waiters: Vec<Reply>,
     /// Why memtable flushes are failing. Cleared when one succeeds.
     pub(super) flush_error: Option<Error>,
+    /// Set while the tables have more than `table_bytes_max`.
+    pub(super) size_error: Option<Error>,
+    pub(super) table_bytes_max: u64,
+    pub(super) burst: super::write_burst::WriteBurst,
     pub(super) outbox: Outbox,
     pub(super) locks: LockManager,
     key_locks: KeyLocks,
@@ -268,6 +272,9 @@ impl ShardCore {
             memtable_flush_waiters: Vec::new(),
             compaction_waiters: Vec::new(),
             flush_error: None,
+            size_error: None,
+            burst: Default::default(),
+            table_bytes_max: u64::MAX,
             outbox: Outbox::default(),
             locks,
             key_locks: KeyLocks::default(),
@@ -440,7 +447,7 @@ impl ShardCore {
     }
 
     /// Whether every request is refused.
-    fn has_ended(&self) -> bool {
+    pub(super) fn has_ended(&self) -> bool {
         self.closing || self.view.is_poisoned()
     }
 

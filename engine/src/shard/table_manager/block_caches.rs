@@ -6,6 +6,7 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use corering_base::options::Options;
 use corering_lsm::block_cache::CacheBudget;
 use corering_lsm::table_set::TableSet;
 use corering_runtime::{Executor, off_core};
@@ -22,8 +23,13 @@ pub(super) struct BlockCaches {
 }
 
 impl BlockCaches {
-    pub fn new(bytes_max: u64) -> BlockCaches {
-        BlockCaches { budget: Arc::new(CacheBudget::new(bytes_max)), hand: Cell::new(0) }
+    pub fn new(options: &Options, shards: u16) -> BlockCaches {
+        let budget = CacheBudget::new(options.block_cache_bytes(shards)).with_index_bytes(options.index_bytes(shards));
+        BlockCaches { budget: Arc::new(budget), hand: Cell::new(0) }
+    }
+
+    pub fn budget(&self) -> Arc<CacheBudget> {
+        Arc::clone(&self.budget)
     }
 
     /// Charges the block caches of tables that become live to the budget.
@@ -44,7 +50,7 @@ impl TableManager {
     pub async fn evict_cached_blocks(&self, executor: &dyn Executor, mut excess: u64, publish: impl Fn(Arc<TableSet>)) {
         // The second round evicts what the first one spared.
         let mut turns = 2 * self.tables().table_count();
-        while excess > 0 && turns > 0 && !self.tables().is_empty() {
+        while excess > 0 && turns > 0 && self.tables().table_count() > 0 {
             let old = self.tables();
             let (mut index, mut visited_bytes) = (0, 0);
             let first = self.block_caches.hand.get() % old.table_count() as usize;

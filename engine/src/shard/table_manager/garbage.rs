@@ -21,6 +21,7 @@ use corering_format::page::{Generation, PAGES, generation_of, parse_page_key};
 use corering_lsm::Lookup;
 use corering_lsm::block_cache::BlockCache;
 use corering_lsm::table_set::TableSet;
+use corering_runtime::OnMiss;
 
 use crate::shard::view::ShardView;
 
@@ -42,7 +43,7 @@ const NUMBER_LEN: usize = 8;
 const LOOKUPS_PER_CACHE: u64 = 1024;
 
 fn with_empty_caches(tables: &TableSet) -> TableSet {
-    tables.with_caches(|table| Some(BlockCache::new(table.block_count())))
+    TableSet::new(tables.runs().to_vec()).with_caches(|table| Some(BlockCache::new(table.block_count())))
 }
 
 impl<'a> LivePages<'a> {
@@ -88,7 +89,7 @@ impl<'a> LivePages<'a> {
         }
         for at in self.snapshots.iter().chain([&CommitTs::MAX]) {
             // An expired value also counts, because the clock may go back.
-            if let Lookup::Found(value) = tables.get(keyspace, key, *at)?
+            if let Lookup::Found(value) = tables.get_stored(keyspace, key, *at, OnMiss::Wait)?
                 && value.kind >= Kind::FIRST_COLLECTION
                 && generation_of(value.bytes) == Some(generation)
             {
@@ -96,7 +97,9 @@ impl<'a> LivePages<'a> {
             }
         }
         let Some(present) = present.filter(|state| state.tables.max_ts() > tables.max_ts()) else { return Ok(false) };
-        let last_change = |tables: &TableSet| tables.get(keyspace, key, CommitTs::MAX).map(|found| found.version());
+        let last_change = |tables: &TableSet| {
+            tables.get_stored(keyspace, key, CommitTs::MAX, OnMiss::Wait).map(|found| found.version())
+        };
         Ok(last_change(&present.tables)? > last_change(&tables)?)
     }
 }

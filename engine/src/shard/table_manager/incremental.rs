@@ -91,25 +91,28 @@ impl TableManager {
         if self.available_space().is_some_and(|left| left < job.bytes) {
             return Some(PartPlan { uses_reserve: true, tables: 1, table_bytes });
         }
-        let metas = job.runs.iter().flat_map(Run::tables).map(|table| table.meta());
-        let (deletes, entries) = metas.fold((0, 0), |sum, meta| (sum.0 + meta.deletes, sum.1 + meta.entries));
-        let has_range_tombstones = job.runs.iter().any(may_have_range_tombstones)
-            && self.serving().view.is_none_or(|view| !view.latest().0.range_tombstones.is_empty());
-        let has_tombstones =
-            deletes > entries / ENTRIES_PER_TOMBSTONE_MIN || has_range_tombstones || job.runs.iter().any(Run::is_gap);
         let is_split = job.bytes >= LARGE_TABLES * self.table_bytes()
             && limits != CompactionLimits::FULL
-            && !(job.bottommost && has_tombstones);
+            && !(limits.runs_max == 0 && self.is_full())
+            && !(job.bottommost && self.has_many_tombstones(job));
         is_split.then(|| PartPlan {
             uses_reserve: false,
-            tables: (job.bytes / PARTS / table_bytes).max(1),
+            tables: (job.bytes / PARTS / table_bytes.max(self.table_bytes_min())).max(1),
             table_bytes,
         })
     }
 
+    pub(super) fn has_many_tombstones(&self, job: &CompactionJob) -> bool {
+        let metas = job.runs.iter().flat_map(Run::tables).map(|table| table.meta());
+        let (deletes, entries) = metas.fold((0, 0), |sum, meta| (sum.0 + meta.deletes, sum.1 + meta.entries));
+        let has_range_tombstones = job.runs.iter().any(may_have_range_tombstones)
+            && self.serving().view.is_none_or(|view| !view.latest().0.range_tombstones.is_empty());
+        deletes > entries / ENTRIES_PER_TOMBSTONE_MIN || has_range_tombstones || job.runs.iter().any(Run::is_gap)
+    }
+
     /// Whether the next part must wait for obsolete tables to be removed.
     pub(in crate::shard) fn needs_retired_space(&self) -> bool {
-        self.has_retired() && self.holds_compaction_reserve()
+        self.has_retired() && (self.holds_compaction_reserve() || self.collector.is_sweeping() && self.is_disk_full())
     }
 
     /// Whether the compaction in progress uses the disk space that the shards take turns with.
@@ -117,9 +120,9 @@ impl TableManager {
         self.state.borrow().incremental.as_ref().is_some_and(|next| next.parts.uses_reserve)
     }
 
-    /// Whether an incremental compaction is in progress.
+    /// Whether an incremental compaction, or a sweep of the value tables, has more steps.
     pub fn is_compacting_incrementally(&self) -> bool {
-        self.state.borrow().incremental.is_some()
+        self.state.borrow().incremental.is_some() || self.collector.is_sweeping()
     }
 
     /// Whether obsolete tables still take disk space.
@@ -167,7 +170,7 @@ impl TableManager {
             table_bytes: compaction.parts.table_bytes,
             ..self.run_request(&sources, &retention, serving.ring_version)
         };
-        let WrittenRun { run, gaps, resume_after, .. } = self.write_run(executor, request).await?;
+        let WrittenRun { run, values, gaps, resume_after, .. } = self.write_run(executor, request).await?;
         let (runs, ended): (Vec<Run>, Vec<Run>) = match &resume_after {
             Some((keyspace, key)) => compaction.runs.iter().map(|run| run.split_after(*keyspace, key)).unzip(),
             None => (Vec::new(), compaction.runs.clone()),
@@ -177,11 +180,12 @@ impl TableManager {
         let next = IncrementalCompaction { runs, output, gaps, resume_after, ..*compaction };
         let (old, new) = (compaction.live_runs(), next.live_runs());
         let change = |manifest: &mut Manifest, tables: &TableSet| {
-            let merged = tables.with_compacted(&old, new);
+            let merged = tables.with_compacted(&old, new.iter().cloned().chain([values]));
             manifest.runs = merged.metas();
             merged
         };
         let tables = self.update_manifest(executor, change).await?;
+        self.backlog.claim(0, &new);
         self.state.borrow_mut().retired.extend(ended.into_iter().filter(|run| !run.tables().is_empty()));
         let has_more = next.resume_after.is_some();
         Ok((tables, has_more.then_some(next)))

@@ -18,7 +18,8 @@ use corering_lsm::writer::{TableWriter, WriteBuffers};
 use corering_runtime::{Executor, LocalFuture, off_core};
 
 use super::TableManager;
-use super::disk_budget::table_bytes;
+use super::table_sizes::check_size;
+use super::writing::ReadBack;
 use crate::shard::bulk_load::write_logged_load;
 use crate::shard::recover::sync_dir;
 
@@ -33,13 +34,9 @@ impl TableManager {
         (self.home.options.memtable_bytes / 8).max(TABLE_KEYS_MIN)
     }
 
-    /// The target size of a table on this disk.
-    pub(crate) fn table_bytes(&self) -> u64 {
-        table_bytes(&*self.home.fs)
-    }
-
     /// Fails unless all shards can write `bytes` at once without using reserved space.
     pub(crate) fn check_load_space(&self, bytes: u64) -> Result<()> {
+        check_size(self.size().1, self.bytes_max(), &self.tables_path())?;
         let needed = bytes * u64::from(self.home.options.shards.unwrap_or(self.home.shards));
         match self.home.disk_space.available(&*self.home.fs, NO_SHARD) {
             Some(available) if available < needed => Err(self.no_space_error()),
@@ -62,8 +59,7 @@ impl TableManager {
         executor: &Rc<dyn Executor>,
         buffers: Option<WriteBuffers>,
     ) -> Result<(u64, TableWriter)> {
-        let id = self.next_file();
-        self.state.borrow_mut().manifest.next_file += 1;
+        let id = self.allocate_file();
         let identity = TableIdentity { db_id: self.home.db_id, shard: self.shard, id };
         let (ring_version, compression) = (self.serving().ring_version, self.home.options.compression);
         let (fs, dir) = (&*self.home.fs, &self.paths.tables);
@@ -133,6 +129,7 @@ impl TableManager {
         state.manifest.runs = tables.metas();
         state.manifest.max_ts = version;
         state.tables = Arc::clone(&tables);
+        self.backlog.on_change();
         tables
     }
 
@@ -151,10 +148,7 @@ impl TableManager {
             db_id: self.home.db_id,
             shard: self.shard,
             ring_version: self.home.ring_version,
-            next_file: &mut || {
-                self.state.borrow_mut().manifest.next_file += 1;
-                self.next_file() - 1
-            },
+            next_file: &mut || self.allocate_file(),
             table_bytes: self.table_bytes(),
             compression: self.home.options.compression,
             progress: None,
@@ -162,7 +156,7 @@ impl TableManager {
         };
         let metas = write_logged_load(&self.tables(), id, version, target).await?;
         self.sync_tables_dir(&**executor).await?;
-        let run = self.read_back(executor, self.shard, &metas, None).await?;
+        let run = self.read_back(executor, self.shard, &metas, ReadBack::ThroughCache, None).await?;
         let change = |manifest: &mut Manifest, tables: &TableSet| {
             let tables = tables.with_newest(run);
             (manifest.runs, manifest.max_ts) = (tables.metas(), version);

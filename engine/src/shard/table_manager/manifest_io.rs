@@ -7,6 +7,7 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::ShardId;
 use corering_base::layout::{ShardPaths, parse_table_name};
 use corering_format::manifest::{Manifest, TableMeta};
+use corering_lsm::file::Table;
 use corering_lsm::table_set::{Run, TableSet};
 use corering_runtime::Fs;
 
@@ -45,7 +46,17 @@ pub(super) fn remove_unlisted_files(fs: &Arc<dyn Fs>, paths: &ShardPaths, manife
 }
 
 pub(super) fn open_tables(home: &ShardEnv, shard: ShardId, manifest: &Manifest) -> Result<TableSet> {
-    TableSet::open(&*home.fs, &ShardPaths::of(shard).tables, manifest)
+    TableSet::open_lazily(&*home.fs, &ShardPaths::of(shard).tables, manifest)
+}
+
+/// Loads the indexes and filters that most lookups need. The others load on their first use.
+pub(super) fn load_newest_indexes(tables: &TableSet, bytes_max: u64) -> Result<()> {
+    let mut bytes = 0;
+    let is_within_limit = |table: &&Arc<Table>| {
+        bytes += table.index_bytes();
+        bytes <= bytes_max
+    };
+    tables.tables().take_while(is_within_limit).try_for_each(|table| table.load_index())
 }
 
 pub(super) fn open_run(home: &ShardEnv, shard: ShardId, metas: &[TableMeta]) -> Result<Run> {

@@ -6,6 +6,7 @@
 //! every block of it has been read back from the disk.
 //! Crash leaves: files that no manifest lists; the next open removes them.
 
+mod backlog;
 mod block_caches;
 pub mod disk_budget;
 mod garbage;
@@ -15,12 +16,16 @@ mod manifest_io;
 mod notify;
 mod removal;
 mod reshard;
+pub(super) mod table_sizes;
+mod values;
+mod writing;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use backlog::Backlog;
 use block_caches::BlockCaches;
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace, Lsn, ShardId};
@@ -31,30 +36,29 @@ use corering_format::manifest::{Manifest, TableMeta};
 use corering_format::mirror_file::MirrorFile;
 use corering_format::placement::is_stored_on;
 use corering_format::range_tombstone::RANGE_TOMBSTONES;
-use corering_lsm::compaction::{CompactionJob, CompactionLimits, Retention, RunOutput, RunTarget, WriteExtent};
-use corering_lsm::file::TableIdentity;
-use corering_lsm::gap::{gap_runs, write_gaps};
+use corering_lsm::compaction::{CompactionJob, CompactionLimits, Retention};
 use corering_lsm::lost_keys::{GapRuns, close_gaps};
 use corering_lsm::source::Source;
-use corering_lsm::table_set::{Run, TableSet, open_table};
+use corering_lsm::table_set::{Run, TableSet};
 use corering_lsm::{Memtable, Progress, ProgressCallback, compaction};
 use corering_runtime::{Clock, Executor, off_core};
 use corering_txn::snapshots::Snapshots;
 use garbage::LivePages;
 use incremental::IncrementalCompaction;
 use loading::encode_with_pending;
-use manifest_io::{decode_manifest, drop_future_tables, open_run, open_tables, remove_unlisted_files};
+use manifest_io::{decode_manifest, drop_future_tables, load_newest_indexes, open_tables, remove_unlisted_files};
 use notify::Notify;
+use values::ValueCollector;
+use writing::{RunRequest, WrittenRun};
 
-use super::pace::{Pace, compaction_urgency};
-use super::read_priority::{DiskDemand, ReadPriority};
-use super::recover::{ShardEnv, sync_dir};
+use super::read_priority::ReadPriority;
+use super::recover::ShardEnv;
 use super::view::ShardView;
 
 /// How often a shard polls for its turn to run an incremental compaction.
 const TURN_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Bytes of a new table read back per request. Larger requests delay durable writes.
-const READ_BACK_BYTES: u64 = 256 << 10;
+/// Tables are moved instead of rewritten only if they have `1 / MOVED_TABLE_DIVISOR` of the full size.
+const MOVED_TABLE_DIVISOR: u64 = 16;
 
 /// Manages the tables of one shard. Used only on the shard's thread; nothing is borrowed across an
 /// await.
@@ -67,6 +71,8 @@ pub struct TableManager {
     failed_sync: FailedSync,
     block_caches: BlockCaches,
     read_priority: RefCell<ReadPriority>,
+    backlog: Backlog,
+    collector: ValueCollector,
     /// Makes a compaction discard its output and fail with [`Error::Closed`], unless it uses the reserve.
     pub(super) cancels_compactions: Cell<bool>,
 }
@@ -166,8 +172,9 @@ impl TableManager {
         }
         remove_unlisted_files(&home.fs, &paths, &manifest)?;
         manifest.next_file = manifest.next_file.max(u64::from(shard.0) * NUMBERS_PER_SHARD + 1);
-        let block_caches = BlockCaches::new(home.options.block_cache_bytes(home.shards));
+        let block_caches = BlockCaches::new(&home.options, home.shards);
         let tables = block_caches.adopt(open_tables(home, shard, &manifest)?);
+        load_newest_indexes(&tables, home.options.limits.index_bytes_at_open / u64::from(home.shards))?;
         let state = ManagerState {
             mirror: Some(manifest_mirror),
             manifest,
@@ -186,6 +193,8 @@ impl TableManager {
             failed_sync: FailedSync::default(),
             block_caches,
             read_priority: RefCell::default(),
+            backlog: Backlog::default(),
+            collector: ValueCollector::default(),
             cancels_compactions: Cell::new(false),
         })
     }
@@ -214,7 +223,7 @@ impl TableManager {
 
     /// Keys in tables, counting a key once for each run that has it.
     pub fn keys(&self) -> u64 {
-        self.state.borrow().manifest.runs.iter().flatten().map(|table| table.keys).sum()
+        self.tables().runs().iter().flat_map(Run::tables).map(|table| table.meta().keys).sum()
     }
 
     /// Starts serving. `view` gives access to the memtables.
@@ -272,9 +281,9 @@ impl TableManager {
         let sources: Vec<Source> = memtables.iter().cloned().map(Source::Memtable).collect();
         let max_ts = memtables.iter().map(|m| m.max_ts()).max().unwrap_or(CommitTs::ZERO);
         let request = RunRequest { progress, ..self.run_request(&sources, &retention, ring_version) };
-        let WrittenRun { run, dropped_tombstones, .. } = self.write_run(executor, request).await?;
+        let WrittenRun { run, values, dropped_tombstones, .. } = self.write_run(executor, request).await?;
         self.update_manifest(executor, |manifest, tables| {
-            let tables = tables.with_newest(run).with_dropped_tombstones(dropped_tombstones);
+            let tables = tables.with_newest(run).with_values(&[], [values]).with_dropped_tombstones(dropped_tombstones);
             manifest.runs = tables.metas();
             manifest.replay_from = manifest.replay_from.max(end);
             manifest.max_ts = manifest.max_ts.max(max_ts);
@@ -283,48 +292,61 @@ impl TableManager {
         .await
     }
 
-    /// The compaction backlog: runs added since a compaction became due.
-    pub fn runs_behind(&self) -> usize {
-        compaction::count_runs(&self.state.borrow().tables).saturating_sub(CompactionLimits::default().runs_max + 1)
-    }
-
-    /// The pace of compaction and of the removal of its inputs, with at least `urgency_min`.
-    pub(super) fn pace(&self, urgency_min: u32) -> Pace {
-        let ServingContext { view, clock, .. } = self.serving();
-        let sources = view.map_or(0, |view| {
-            let (state, _) = view.latest();
-            state.tables.runs().len() + state.sealed.len()
-        });
-        let demand = DiskDemand { read_misses: self.home.fs.read_misses(), sources };
-        if self.read_priority.borrow_mut().applies(clock.monotonic_ns(), demand) && urgency_min == 0 {
-            return Pace::ReadersFirst;
-        }
-        Pace::Urgency(compaction_urgency(self.runs_behind()).max(urgency_min))
-    }
-
-    /// Runs one compaction if there are too many runs, or if some tables hold keys that moved to
-    /// another shard.
+    /// Runs one compaction, or one step of it, if there are too many runs, if some tables hold keys
+    /// that moved to another shard, or if value tables have much garbage.
     pub async fn compact_once(
         &self,
         executor: &Rc<dyn Executor>,
         limits: CompactionLimits,
         on_progress: &ProgressCallback<'_>,
     ) -> Result<Option<Arc<TableSet>>> {
-        let serving = self.serving();
-        let tables = self.tables();
+        let _running = self.backlog.enter();
+        let compacted = self.compact_or_collect(executor, limits, on_progress).await;
+        if compacted.is_err() {
+            self.collector.abandon_sweep();
+        }
+        if self.state.borrow().incremental.is_none() {
+            self.backlog.release(0);
+        }
+        compacted
+    }
+
+    async fn compact_or_collect(
+        &self,
+        executor: &Rc<dyn Executor>,
+        limits: CompactionLimits,
+        on_progress: &ProgressCallback<'_>,
+    ) -> Result<Option<Arc<TableSet>>> {
+        if self.state.borrow().incremental.is_some() {
+            return self.compact_next_part(executor, on_progress).await.map(Some);
+        }
+        if self.collector.is_sweeping() {
+            return self.sweep_next_tables(executor, on_progress).await.map(Some);
+        }
+        let limits = self.plan_sweep(&**executor, limits).await;
+        // Under sustained writes a compaction is always due.
+        let can_wait = [CompactionLimits::default(), CompactionLimits::WRITE_BURST].contains(&limits)
+            && !self.collector.is_sweeping()
+            && !self.is_behind();
+        if can_wait && let Some(tables) = self.tidy_value_tables(executor, on_progress).await? {
+            return Ok(Some(tables));
+        }
+        self.backlog.wait_for_newer_compactions().await;
+        let (tables, ring_version) = (self.tables(), self.serving().ring_version);
         let picked =
-            compaction::pick_compaction(&tables, limits).or_else(|| pick_stale_ring_run(&tables, serving.ring_version));
-        let is_in_progress = self.state.borrow().incremental.is_some();
-        let job = match picked {
-            _ if is_in_progress => return self.compact_next_part(executor, on_progress).await.map(Some),
-            None => {
-                if !self.has_retired() {
-                    self.read_priority.take();
-                }
-                return Ok(None);
+            compaction::pick_compaction(&tables, limits).or_else(|| pick_stale_ring_run(&tables, ring_version));
+        drop(tables);
+        let Some(job) = picked else {
+            let collected = self.tidy_value_tables(executor, on_progress).await?;
+            if collected.is_none() && !self.has_retired() {
+                self.read_priority.take();
             }
-            Some(job) => job,
+            return Ok(collected);
         };
+        self.backlog.claim(0, &job.runs);
+        if limits.runs_max > 0 && self.is_trivial_move(&job) {
+            return self.move_tables(executor, &job).await.map(Some);
+        }
         if let Some(parts) = self.plan_parts(&job, limits) {
             while parts.uses_reserve && !self.home.disk_space.try_start_compaction(self.shard) {
                 executor.sleep(TURN_POLL_INTERVAL).await;
@@ -332,6 +354,32 @@ impl TableManager {
             self.state.borrow_mut().incremental = Some(IncrementalCompaction::new(job, parts));
             return self.compact_next_part(executor, on_progress).await.map(Some);
         }
+        self.compact_while_serving(executor, job, on_progress).await.map(Some)
+    }
+
+    /// Whether the job's tables can form one run as they are (a trivial move).
+    fn is_trivial_move(&self, job: &CompactionJob) -> bool {
+        job.is_concatenation(self.table_bytes_min().max(self.table_bytes() / MOVED_TABLE_DIVISOR))
+            && job.runs[0].tables()[0].meta().ring_version == self.serving().ring_version
+            && !self.has_many_tombstones(job)
+    }
+
+    async fn move_tables(&self, executor: &Rc<dyn Executor>, job: &CompactionJob) -> Result<Arc<TableSet>> {
+        let change = |manifest: &mut Manifest, tables: &TableSet| {
+            let tables = tables.with_concatenated(&job.runs);
+            manifest.runs = tables.metas();
+            tables
+        };
+        self.update_manifest(executor, change).await
+    }
+
+    async fn compact_while_serving(
+        &self,
+        executor: &Rc<dyn Executor>,
+        job: CompactionJob,
+        on_progress: &ProgressCallback<'_>,
+    ) -> Result<Arc<TableSet>> {
+        let serving = self.serving();
         let snapshots = serving.snapshots.list(self.shard);
         let rules = CompactionRules {
             snapshots: &snapshots,
@@ -340,7 +388,7 @@ impl TableManager {
             ring_version: serving.ring_version,
         };
         let progress = Progress::for_compaction(&job.runs, on_progress).cancelled_by(Some(&self.cancels_compactions));
-        self.compact(executor, job, rules, Some(&progress)).await.map(Some)
+        self.compact(executor, job, rules, Some(&progress)).await
     }
 
     /// The input size of the next compaction under these limits; `None` if none is due.
@@ -364,126 +412,20 @@ impl TableManager {
         };
         let retention = Retention { snapshots, bottommost: job.bottommost, now, filter: Some(&keep) };
         let request = RunRequest { progress, ..self.run_request(&sources, &retention, ring_version) };
-        let WrittenRun { run, gaps, dropped_tombstones, .. } = self.write_run(executor, request).await?;
+        let WrittenRun { run, values, gaps, dropped_tombstones, .. } = self.write_run(executor, request).await?;
         let GapRuns { open: gaps, closed } = if job.bottommost {
             close_gaps(&**executor, &run, gaps, snapshots.first().copied().unwrap_or(CommitTs::MAX)).await?
         } else {
             GapRuns { open: gaps, closed: Vec::new() }
         };
         let change = |manifest: &mut Manifest, tables: &TableSet| {
-            let merged = tables.with_compacted(&old, std::iter::once(run).chain(gaps));
+            let merged = tables.with_compacted(&old, [run, values].into_iter().chain(gaps));
             manifest.runs = merged.metas();
             merged.with_dropped_tombstones(dropped_tombstones)
         };
         let tables = self.update_manifest(executor, change).await?;
         self.state.borrow_mut().retired.extend(old.into_iter().chain(closed));
         Ok(tables)
-    }
-
-    fn run_request<'a>(
-        &self,
-        sources: &'a [Source],
-        retention: &'a Retention<'a>,
-        ring_version: u64,
-    ) -> RunRequest<'a> {
-        let extent = WriteExtent::Full;
-        let bytes = |source: &Source| match source {
-            Source::Memtable(memtable) => memtable.bytes(),
-            Source::Run(run) => run.bytes(),
-        };
-        let table_bytes = self.table_bytes_in_run(sources.iter().map(bytes).sum());
-        RunRequest {
-            into: self.shard,
-            sources,
-            retention,
-            first_file: None,
-            ring_version,
-            progress: None,
-            extent,
-            table_bytes,
-        }
-    }
-
-    /// Writes a run into a shard's directory, syncs the directory, and reads the run back. A
-    /// manifest may then list it.
-    async fn write_run(&self, executor: &Rc<dyn Executor>, request: RunRequest<'_>) -> Result<WrittenRun> {
-        let RunRequest { into, sources, retention, first_file, ring_version, progress, extent, table_bytes } = request;
-        let dir = ShardPaths::of(into).tables;
-        let mut allocated = 0;
-        let mut next_id = || match first_file {
-            Some(first) => {
-                allocated += 1;
-                first + allocated - 1
-            }
-            None => {
-                let mut state = self.state.borrow_mut();
-                state.manifest.next_file += 1;
-                state.manifest.next_file - 1
-            }
-        };
-        let target = RunTarget {
-            executor: Rc::clone(executor),
-            fs: &*self.home.fs,
-            dir: &dir,
-            db_id: self.home.db_id,
-            shard: into,
-            ring_version,
-            next_file: &mut next_id,
-            table_bytes,
-            compression: self.home.options.compression,
-            progress,
-            extent,
-        };
-        let RunOutput { tables: metas, gaps, resume_after, dropped_tombstones } =
-            compaction::write_run(sources, target, retention).await?;
-        let mut next_identity = || TableIdentity { db_id: self.home.db_id, shard: into, id: next_id() };
-        let gap_metas = write_gaps(executor, &*self.home.fs, &dir, &mut next_identity, ring_version, &gaps).await?;
-        if !metas.is_empty() || !gap_metas.is_empty() {
-            let (fs, failed) = (Arc::clone(&self.home.fs), self.failed_sync.clone());
-            off_core(&**executor, move || failed.record(sync_dir(&fs, &dir))).await?;
-        }
-        let run = self.read_back(executor, into, &metas, progress).await.inspect_err(|_| {
-            // The next open removes what remains.
-            let paths = ShardPaths::of(into);
-            metas.iter().chain(&gap_metas).for_each(|meta| _ = self.home.fs.remove_file(&paths.table(meta.id)));
-        })?;
-        let gaps = gap_runs(open_run(&self.home, into, &gap_metas)?.tables().to_vec());
-        Ok(WrittenRun { run, gaps, resume_after, dropped_tombstones })
-    }
-
-    /// Reads new tables back from the disk; they were written with direct I/O, past the page cache.
-    /// This detects a lost or misdirected write while the run can still be rewritten. It also warms
-    /// the page cache, so that gets of these keys, served so far from memtables or cached tables,
-    /// do not wait for the disk.
-    async fn read_back(
-        &self,
-        executor: &Rc<dyn Executor>,
-        shard: ShardId,
-        metas: &[TableMeta],
-        progress: Option<&Progress<'_>>,
-    ) -> Result<Run> {
-        let bytes = metas.iter().map(|meta| meta.bytes).sum();
-        let mut tables = Vec::with_capacity(metas.len());
-        for meta in metas {
-            let (home, expected) = (self.home.clone(), meta.clone());
-            let table = off_core(&**executor, move || {
-                open_table(&*home.fs, &ShardPaths::of(shard).tables, home.db_id, shard, &expected)
-            })
-            .await?;
-            let mut checked = 0;
-            for at in (0..meta.bytes).step_by(READ_BACK_BYTES as usize) {
-                let loaded = Arc::clone(&table);
-                off_core(&**executor, move || loaded.load_blocking(at..at + READ_BACK_BYTES)).await?;
-                checked = table.check_blocks(checked, at + READ_BACK_BYTES)?;
-                if let Some(progress) = progress {
-                    progress.check_cancelled()?;
-                    progress.add_read_back(READ_BACK_BYTES, bytes);
-                }
-                compaction::yield_or_sleep(&**executor, progress).await;
-            }
-            tables.push(table);
-        }
-        Ok(Run::new(tables))
     }
 
     /// Updates the manifest and the table set together, one update at a time: on disk first, then
@@ -517,6 +459,7 @@ impl TableManager {
         let next_file = manifest.next_file.max(state.manifest.next_file);
         state.manifest = Manifest { next_file, ..manifest };
         state.tables = Arc::clone(&tables);
+        self.backlog.on_change();
         Ok(tables)
     }
 
@@ -557,30 +500,6 @@ impl Drop for ManifestUpdateGuard<'_> {
         let _ = manager.failed_sync.record::<()>(Err(Error::io("sync", path, cause)));
         manager.mirror_returned.notify_all();
     }
-}
-
-/// A run to be written.
-struct RunRequest<'a> {
-    into: ShardId,
-    sources: &'a [Source],
-    retention: &'a Retention<'a>,
-    /// The first file number to use. If `None`, the manifest allocates the numbers.
-    first_file: Option<u64>,
-    ring_version: u64,
-    progress: Option<&'a Progress<'a>>,
-    extent: WriteExtent,
-    table_bytes: u64,
-}
-
-/// The result of a `RunRequest`.
-struct WrittenRun {
-    run: Run,
-    /// Gap runs for unreadable keys. They go directly after the run.
-    gaps: Vec<Run>,
-    /// See [`RunOutput::resume_after`].
-    resume_after: Option<(Keyspace, Vec<u8>)>,
-    /// See [`RunOutput::dropped_tombstones`].
-    dropped_tombstones: CommitTs,
 }
 
 /// Picks a run that may hold keys that moved to another shard, to rewrite it without them.

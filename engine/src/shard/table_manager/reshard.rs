@@ -13,6 +13,7 @@ use corering_format::placement::routing_key;
 use corering_lsm::Memtable;
 use corering_lsm::compaction::{CompactionJob, Retention};
 use corering_lsm::gap::gap_runs;
+use corering_lsm::run_builder::LargeValues;
 use corering_lsm::source::Source;
 use corering_lsm::table_set::{Run, TableSet};
 use corering_runtime::Executor;
@@ -53,7 +54,7 @@ impl TableManager {
     pub async fn drop_moved_keys(&self, executor: &Rc<dyn Executor>, ring: &Ring, now: Now) -> Result<()> {
         let tables = self.tables();
         let version = self.home.ring_version;
-        if tables.metas().iter().flatten().all(|table| table.ring_version == version) {
+        if tables.runs().iter().flat_map(Run::tables).all(|table| table.meta().ring_version == version) {
             return Ok(());
         }
         let job = CompactionJob { runs: tables.runs().to_vec(), bottommost: true, bytes: tables.bytes() };
@@ -81,6 +82,7 @@ impl TableManager {
         let request = RunRequest {
             into: destination,
             first_file: Some(first_file),
+            large_values: LargeValues::Inline(tables.values()),
             ..self.run_request(&sources, &retention, ring_version)
         };
         let written = self.write_run(executor, request).await?;
@@ -101,7 +103,7 @@ impl TableManager {
         let (lost, copied): (Vec<Run>, Vec<Run>) = opened.into_iter().partition(Run::is_gap);
         let lost = gap_runs(lost.iter().flat_map(Run::tables).cloned().collect());
         let change = |manifest: &mut Manifest, tables: &TableSet| {
-            let tables = TableSet::new(copied.into_iter().chain(tables.runs().iter().cloned()).chain(lost).collect());
+            let tables = TableSet::new(copied.into_iter().chain(tables.all_runs().cloned()).chain(lost).collect());
             manifest.next_file = manifest.next_file.max(last + 1);
             manifest.max_ts = manifest.max_ts.max(newest);
             manifest.runs = tables.metas();

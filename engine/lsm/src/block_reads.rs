@@ -1,0 +1,332 @@
+//! Reads and prefetches the data blocks of an SSTable.
+//!
+//! Guards: a block is read through the mapping only while it is believed resident: it was verified,
+//! and no eviction has been observed since. Every other read is a copy, which is verified each
+//! time, reports a failing disk as an error, and can fail instead of waiting ([`OnMiss`]). The
+//! exception is a block of [`IN_PLACE_LEN_MIN`] or more, which is loaded and then read in place.
+//! Does not: detect bit rot under the mapping, until a compaction or `verify` rereads the block.
+
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+
+use corering_base::error::{Error, Result};
+use corering_base::prefetch::{CACHE_LINE, prefetch, prefetch_lines};
+use corering_format::block::{BlockRef, Entries};
+use corering_format::compressed::{CompressedBlock, DecompressedBlock, VerifiedBlock, is_compressed};
+use corering_format::table_index::BlockHandle;
+use corering_runtime::{BLOCK, OnMiss};
+
+use super::file::{Table, byte_range};
+use super::merge::Direction;
+
+/// A block of this length holds one value and is not compressed. A copy would double its memory.
+pub(super) const IN_PLACE_LEN_MIN: usize = 256 << 10;
+/// Cache lines prefetched per entry before a block search: the fixed part and a short key.
+const TOUCHED_LINES: usize = 2;
+/// Sequential reads start readahead once per this many bytes.
+const READAHEAD_STEP: u64 = 256 << 10;
+/// Readahead distance, large enough to keep several requests in flight.
+const READAHEAD_BYTES: u64 = 8 * READAHEAD_STEP;
+/// Maximum cache lines prefetched before an entry is read. The hardware prefetcher covers longer
+/// entries.
+const ENTRY_LINES_MAX: usize = 8;
+/// Cache lines prefetched before a block is read: the header, then the tags and offsets if they are
+/// short.
+const BLOCK_LINES: usize = 3;
+
+/// Why blocks are read sequentially. Decides whether they enter the block cache.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ReadPurpose {
+    /// A user's scan; similar scans may follow.
+    Scan,
+    /// Compaction or sampling, which does not indicate what readers need.
+    Background,
+}
+
+impl Table {
+    /// Returns a verified block for a point lookup. Its bytes stay valid while the table lives.
+    #[inline(always)]
+    pub(super) fn block_at(&self, handle: BlockHandle, number: usize, on_miss: OnMiss) -> Result<BlockRef<'_>> {
+        match self.cache().get(number) {
+            Some(decompressed) => Ok(decompressed.block()),
+            None if self.is_in_place(handle, number) => self.block_in_place(handle, number),
+            None => Ok(match self.load_block(handle, number, on_miss)? {
+                VerifiedBlock::InPlace(block) => block,
+                VerifiedBlock::Owned(block) => self.cache().put(number, block).block(),
+            }),
+        }
+    }
+
+    /// Returns a block for a sequential reader. A decompressed block may bypass the block cache.
+    #[inline]
+    pub(super) fn block_for_iteration(
+        &self,
+        handle: BlockHandle,
+        number: usize,
+        purpose: ReadPurpose,
+    ) -> Result<VerifiedBlock<'_>> {
+        let cached = if purpose == ReadPurpose::Scan { self.cache().get(number) } else { self.cache().peek(number) };
+        if let Some(decompressed) = cached {
+            return Ok(VerifiedBlock::InPlace(decompressed.block()));
+        }
+        if self.is_in_place(handle, number) {
+            return self.block_in_place(handle, number).map(VerifiedBlock::InPlace);
+        }
+        Ok(match self.load_block(handle, number, OnMiss::Wait)? {
+            VerifiedBlock::Owned(block) if purpose == ReadPurpose::Scan && self.cache().admits_from_scan(number) => {
+                VerifiedBlock::InPlace(self.cache().put(number, block).block())
+            }
+            block => block,
+        })
+    }
+
+    /// Returns the block of a large value. It enters the block cache only at its second read.
+    pub(super) fn block_of_value(&self, number: usize, on_miss: OnMiss) -> Result<VerifiedBlock<'_>> {
+        let handle = self.block_handle(number)?;
+        if let Some(decompressed) = self.cache().get(number) {
+            return Ok(VerifiedBlock::InPlace(decompressed.block()));
+        }
+        if self.is_in_place(handle, number) {
+            return self.block_in_place(handle, number).map(VerifiedBlock::InPlace);
+        }
+        Ok(match self.load_block(handle, number, on_miss)? {
+            VerifiedBlock::Owned(block) if self.cache().record_uncached_read(number) => {
+                VerifiedBlock::InPlace(self.cache().put(number, block).block())
+            }
+            block => block,
+        })
+    }
+
+    /// Whether the block is verified and believed resident.
+    #[inline(always)]
+    pub(super) fn is_mapped(&self, number: usize) -> bool {
+        self.is_checked(number) && !self.map.is_short_of_memory()
+    }
+
+    /// Whether the block can be searched in the mapping.
+    #[inline(always)]
+    pub(super) fn is_in_place(&self, handle: BlockHandle, number: usize) -> bool {
+        self.is_mapped(number) && !is_compressed(self.stored_bytes(handle))
+    }
+
+    #[inline(always)]
+    fn block_in_place(&self, handle: BlockHandle, number: usize) -> Result<BlockRef<'_>> {
+        let block = BlockRef::open(self.stored_bytes(handle), handle.len, self.block_id(number));
+        block.map_err(|damage| self.record_damage(number, self.damaged(handle.at, damage)))
+    }
+
+    /// Reads a block that is neither cached nor searchable in place.
+    #[inline(never)]
+    fn load_block(&self, handle: BlockHandle, number: usize, on_miss: OnMiss) -> Result<VerifiedBlock<'_>> {
+        if self.is_mapped(number) {
+            return self.verify_stored(self.stored_bytes(handle), handle, number);
+        }
+        let block = self.read_block(handle, number, on_miss);
+        self.set_checked(number, block.is_ok() && !self.map.is_short_of_memory());
+        block
+    }
+
+    /// Rereads and verifies a block from the file, ignoring earlier results.
+    pub(super) fn reread_block(&self, handle: BlockHandle, number: usize) -> Result<VerifiedBlock<'_>> {
+        self.read_block(handle, number, OnMiss::Wait)
+    }
+
+    pub(super) fn read_block(&self, handle: BlockHandle, number: usize, on_miss: OnMiss) -> Result<VerifiedBlock<'_>> {
+        if handle.len as usize >= IN_PLACE_LEN_MIN {
+            let loaded = match (self.map.is_resident(byte_range(handle)), on_miss) {
+                (true, _) => self.map.populate(byte_range(handle)),
+                (false, OnMiss::Wait) => self.map.load_blocking(byte_range(handle)),
+                (false, OnMiss::Fail) => return Err(self.miss(byte_range(handle))),
+            };
+            loaded.map_err(|error| self.read_error(handle.at, error))?;
+            return self.verify_stored(self.stored_bytes(handle), handle, number);
+        }
+        let stored = self.copy_block(handle, on_miss)?;
+        Ok(match self.verify_stored(&stored, handle, number)? {
+            VerifiedBlock::Owned(block) => VerifiedBlock::Owned(block),
+            VerifiedBlock::InPlace(copy) if self.map.is_short_of_memory() => {
+                VerifiedBlock::Owned(DecompressedBlock::copy_of(copy))
+            }
+            VerifiedBlock::InPlace(_) => VerifiedBlock::InPlace(self.block_in_place(handle, number)?),
+        })
+    }
+
+    /// A copy of the block as it is stored, unverified.
+    pub(super) fn copy_block(&self, handle: BlockHandle, on_miss: OnMiss) -> Result<Vec<u8>> {
+        let (at, mut stored) = (handle.at as usize, vec![0; handle.len as usize]);
+        let is_read = match on_miss {
+            OnMiss::Wait => self.map.read(at, &mut stored).map(|()| true),
+            OnMiss::Fail => self.map.try_read(at, &mut stored),
+        };
+        match is_read.map_err(|error| self.read_error(handle.at, error))? {
+            true => Ok(stored),
+            false => Err(self.miss(byte_range(handle))),
+        }
+    }
+
+    /// Verifies the bytes of a block, and decrypts and decompresses them if needed.
+    pub(super) fn verify_stored<'a>(
+        &self,
+        stored: &'a [u8],
+        handle: BlockHandle,
+        number: usize,
+    ) -> Result<VerifiedBlock<'a>> {
+        let opened = VerifiedBlock::open_with(stored, handle.len, self.block_id(number), self.decryptor.as_deref());
+        opened.map_err(|damage| self.record_damage(number, self.damaged(handle.at, damage)))
+    }
+
+    /// Verifies only the frame and the checksum.
+    pub(super) fn check_crc(&self, stored: &[u8], handle: BlockHandle, number: usize) -> Result<()> {
+        let id = self.block_id(number);
+        let checked = match is_compressed(stored) {
+            true => CompressedBlock::open(stored, handle.len, id).map(drop),
+            false => BlockRef::open(stored, handle.len, id).and_then(|block| block.verify_crc()),
+        };
+        checked.map_err(|damage| self.damaged(handle.at, damage))
+    }
+
+    #[cold]
+    pub(super) fn read_error(&self, at: u64, error: io::Error) -> Error {
+        Error::io_at("read", self.path(), at, error)
+    }
+
+    /// The file's bytes from the start of a block.
+    #[inline(always)]
+    pub(super) fn stored_bytes(&self, handle: BlockHandle) -> &[u8] {
+        self.map.get(handle.at as usize..).unwrap_or_default()
+    }
+
+    pub(super) fn set_checked(&self, number: usize, is_checked: bool) {
+        let Some(word) = self.checked.get(number / 64).filter(|_| self.is_checked(number) != is_checked) else {
+            return;
+        };
+        match is_checked {
+            true => word.fetch_or(1 << (number % 64), Ordering::Relaxed),
+            false => word.fetch_and(!(1 << (number % 64)), Ordering::Relaxed),
+        };
+    }
+
+    #[inline(always)]
+    fn is_checked(&self, number: usize) -> bool {
+        self.checked.get(number / 64).is_some_and(|word| word.load(Ordering::Relaxed) & (1 << (number % 64)) != 0)
+    }
+
+    /// Verifies a block again if it would be used in place. Every other read verifies it anyway.
+    #[inline(never)]
+    pub(super) fn recheck(&self, handle: BlockHandle, number: usize) -> Result<()> {
+        if self.cache().peek(number).is_some() || !self.is_in_place(handle, number) {
+            return Ok(());
+        }
+        self.check_crc(self.stored_bytes(handle), handle, number).map_err(|error| {
+            self.set_checked(number, false);
+            self.record_damage(number, error)
+        })
+    }
+
+    /// Starts readahead in the given direction when a sequential reader reaches this block.
+    pub(super) fn read_ahead(&self, number: usize, direction: Direction) {
+        let (Some(BlockHandle { at, .. }), data_len) = (self.known_handle(number), self.footer().data_len) else {
+            return;
+        };
+        // Include the padding after the block: few blocks end exactly at a page boundary.
+        let end = self.known_handle(number + 1).map_or(data_len, |next| next.at);
+        if at / READAHEAD_STEP == end / READAHEAD_STEP && at > 0 && end < data_len {
+            return;
+        }
+        let range: Range<u64> = match direction {
+            Direction::Forward => at..(end + READAHEAD_BYTES).min(data_len),
+            Direction::Reverse => at.saturating_sub(READAHEAD_BYTES)..end,
+        };
+        self.map.fetch_ahead(range.start as usize..range.end as usize);
+    }
+
+    /// Prefetches the start of a block, if it exists.
+    pub(super) fn prefetch_block(&self, number: usize) {
+        let cached = self.cache().peek(number).map(DecompressedBlock::bytes);
+        if let Some(bytes) = cached.or_else(|| Some(self.stored_bytes(self.known_handle(number)?))) {
+            prefetch_block_header(bytes);
+        }
+    }
+
+    /// The likely address offset from this block to the next in the given direction. A negative
+    /// offset wraps.
+    pub(super) fn offset_to_next_block(&self, number: usize, handle: BlockHandle, direction: Direction) -> usize {
+        let len = (handle.len as usize).next_multiple_of(BLOCK);
+        let (next, in_file) = match direction {
+            Direction::Forward => (number + 1, len),
+            Direction::Reverse => (number.wrapping_sub(1), len.wrapping_neg()),
+        };
+        let address = |number| Some(self.cache().peek(number)?.bytes().as_ptr().addr());
+        address(number).and_then(|here| Some(address(next)?.wrapping_sub(here))).unwrap_or(in_file)
+    }
+
+    /// The second prefetch stage: the entries of the block.
+    pub(super) fn prefetch_entries(&self, number: usize) {
+        if self.is_mapped(number)
+            && let Some(block) = self.verified_block(number)
+        {
+            prefetch_entries(block.entries());
+        }
+    }
+
+    /// Prepares to read a block. Returns the bytes to pass to [`prefetch_block_header`], or `None`
+    /// if a disk read was started instead.
+    pub(super) fn prepare_block(&self, number: usize) -> Option<&[u8]> {
+        if let Some(decompressed) = self.cache().peek(number) {
+            return Some(decompressed.bytes());
+        }
+        let handle = self.known_handle(number)?;
+        if self.is_mapped(number) {
+            return self.map.get(handle.at as usize..);
+        }
+        self.map.begin_fetch(byte_range(handle));
+        None
+    }
+
+    /// Prefetches the offset of a key's entry, and returns the entry's index for
+    /// [`Table::prefetch_entry`].
+    pub(super) fn prefetch_offset(&self, number: usize, hash: u64) -> Option<usize> {
+        let (entry, offset) = self.verified_block(number)?.offset_of(hash)?;
+        prefetch(offset.as_ptr());
+        Some(entry)
+    }
+
+    /// Prefetches an entry, assuming the block's average entry length.
+    pub(super) fn prefetch_entry(&self, number: usize, entry: usize) {
+        let entry = self
+            .verified_block(number)
+            .and_then(|block| Some((block.entries().bytes_from(entry)?, block.bytes().len() / block.count())));
+        if let Some((bytes, len)) = entry {
+            prefetch_lines(bytes.as_ptr(), (len / CACHE_LINE + 2).min(ENTRY_LINES_MAX));
+        }
+    }
+
+    /// Returns an already verified block, unless it would have to be decompressed.
+    fn verified_block(&self, number: usize) -> Option<BlockRef<'_>> {
+        if let Some(decompressed) = self.cache().peek(number) {
+            return Some(decompressed.block());
+        }
+        BlockRef::reopen_from_header(
+            self.map.get(byte_range(self.known_handle(number)?)).filter(|bytes| !is_compressed(bytes))?,
+        )
+    }
+}
+
+/// Prefetches the header of the block that starts at these bytes.
+#[inline]
+pub(super) fn prefetch_block_header(block: &[u8]) {
+    prefetch_lines(block.as_ptr(), BLOCK_LINES);
+}
+
+/// Prefetches the entries that a binary search in a block may touch, so that it does not stall at
+/// each step.
+pub(super) fn prefetch_entries(entries: Entries<'_>) {
+    let (count, lines) = (entries.offsets.len(), entries.bytes.len().div_ceil(CACHE_LINE));
+    if count <= lines {
+        let starts = (0..count).filter_map(|entry| entries.bytes_from(entry));
+        starts.for_each(|entry| prefetch_lines(entry.as_ptr(), TOUCHED_LINES));
+    } else {
+        prefetch_lines(entries.bytes.as_ptr(), lines);
+    }
+}

@@ -1,0 +1,111 @@
+//! Reads of data that is not in memory, which suspend a task instead of blocking a thread or a shard.
+//!
+//! Guards: no shard is locked while these wait for the disk.
+
+use corering_base::error::Result;
+use corering_base::ids::Keyspace;
+use corering_base::now::Now;
+use corering_base::pending::{Completer, Pending};
+use corering_base::value::{Value, ValueRef};
+use corering_lsm::Lookup;
+use corering_lsm::read_state::ReadState;
+use corering_lsm::value_tables::{is_reference, value_len};
+use corering_runtime::{ColdRange, Executor, OnMiss, TaskClass, read_without_blocking};
+
+use super::{Client, WriteOptions};
+use crate::shard::read_view::live;
+
+/// A lookup needs at most an index and a block of keys, and the same for a large value, unless a
+/// Bloom filter errs.
+const LOAD_ROUNDS: usize = 6;
+
+/// More values than this, loaded in advance, might evict each other before they are read.
+const LOAD_BYTES_MAX: usize = 32 << 20;
+
+/// What a get finds while its shard is locked.
+enum Found {
+    Value(Option<Value>),
+    /// The key is in none of the memtables, and this range of the tables is needed first.
+    Cold(ColdRange, ReadState, Now),
+}
+
+impl Client {
+    /// The ranges of files for which lookups of these keys would wait first. Values that
+    /// are longer than `value_len_max` are left out.
+    #[doc(hidden)]
+    pub fn cold_ranges(&self, keyspace: Keyspace, keys: &[&[u8]], value_len_max: usize) -> Vec<ColdRange> {
+        let first_miss = |key: &&[u8]| {
+            let (state, at) = self.handle_of(key).view.latest();
+            let read = state.get_stored(keyspace, key, at, OnMiss::Fail).and_then(|found| match found {
+                Lookup::Found(stored) if is_reference(&stored) && value_len(&stored) <= value_len_max => {
+                    state.tables.values().read(keyspace, key, stored, OnMiss::Fail).map(drop)
+                }
+                Lookup::Found(_) | Lookup::Deleted { .. } | Lookup::Missing => Ok(()),
+            });
+            ColdRange::of(&read.err()?).cloned()
+        };
+        keys.iter().filter_map(first_miss).collect()
+    }
+
+    /// Loads the values of these keys into memory, all at the same time. Returns whether any was
+    /// not there yet.
+    #[doc(hidden)]
+    pub async fn load_keys(&self, executor: &dyn Executor, keyspace: Keyspace, keys: &[&[u8]]) -> Result<bool> {
+        for round in 0..LOAD_ROUNDS {
+            let ranges = self.cold_ranges(keyspace, keys, LOAD_BYTES_MAX / keys.len().max(1));
+            if ranges.is_empty() {
+                return Ok(round > 0);
+            }
+            ColdRange::load_all(&ranges, executor).await?;
+        }
+        Ok(true)
+    }
+
+    /// Like [`Client::get`], but ordered after the writes that were submitted before it, and without
+    /// blocking. The result waits until those writes are as durable as `options` asks.
+    pub fn get_in_order(&self, keyspace: Keyspace, key: Vec<u8>, options: WriteOptions) -> Pending<Option<Value>> {
+        // A follower's shards run no jobs.
+        let on_miss = if self.shared.follower.is_some() { OnMiss::Wait } else { OnMiss::Fail };
+        let own_key = key.clone();
+        let found = self.run(&key, options, move |tx| match tx.get_unless_cold(keyspace, &own_key, on_miss) {
+            Ok(value) => Ok(Found::Value(value.map(ValueRef::to_value))),
+            Err(error) => match ColdRange::of(&error) {
+                Some(cold) => Ok(Found::Cold(cold.clone(), tx.shard_for(&own_key)?.state.clone(), *tx.now())),
+                None => Err(error),
+            },
+        });
+        let found = match found.now() {
+            Ok(Ok(Found::Value(value))) => return Pending::ready(Ok(value)),
+            Ok(found) => Pending::ready(found),
+            Err(found) => found,
+        };
+        let client = self.clone();
+        found.then_with(move |found, completer, wakes| match found {
+            Found::Value(value) => completer.complete_with(Ok(value), wakes),
+            Found::Cold(cold, state, now) => client.finish_get(keyspace, key, (cold, state, now), completer),
+        })
+    }
+
+    /// Finishes a get on its shard's thread.
+    fn finish_get(
+        &self,
+        keyspace: Keyspace,
+        key: Vec<u8>,
+        (cold, state, now): (ColdRange, ReadState, Now),
+        completer: Completer<Option<Value>>,
+    ) {
+        let (client, handle) = (self.clone(), self.handle_of(&key));
+        // The active memtable has since received later commits, which the get must not see.
+        let at = state.tables.max_ts();
+        handle.jobs.start(TaskClass::Foreground, completer, async move |tasks| {
+            let read = |on_miss| match live(state.get_stored(keyspace, &key, at, on_miss)?, || now) {
+                Some(stored) => client
+                    .reads(on_miss)
+                    .with_whole(&state, keyspace, &key, stored, |value| value.map(ValueRef::to_value)),
+                None => Ok(None),
+            };
+            cold.load(&*tasks.executor).await?;
+            read_without_blocking(&*tasks.executor, read).await
+        });
+    }
+}
