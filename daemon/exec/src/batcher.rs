@@ -35,6 +35,7 @@ use super::batch_ops::{BatchOp, BatchOps};
 use super::cell::Response;
 use super::lookups::Lookups;
 use super::operation::Notification;
+use super::probing::Probing;
 use super::receipts::{self, ReceiptOrder};
 use super::services::KeyspaceServices;
 use super::shard_set::ShardSet;
@@ -64,6 +65,7 @@ pub struct Batcher {
     /// Limits the in-flight writes of all connections of this thread.
     pub write_budget: WriteBudget,
     pub lookups: Arc<Lookups>,
+    pub probing: Probing,
     /// Number of connections on this thread.
     connections: Cell<usize>,
     /// Pending batches, in submission order.
@@ -95,6 +97,7 @@ impl Batcher {
             executor,
             write_budget,
             lookups,
+            probing: Probing::default(),
             connections: Cell::new(0),
             batches: RefCell::default(),
             overtakable: RefCell::default(),

@@ -9,7 +9,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use corering_engine::{Durability, Error, Expiry, Guard, Keys, Pending, ShardId, Tx};
+use corering_engine::{ColdRange, Durability, Error, Expiry, Guard, Keys, OnMiss, Pending, ShardId, Tx};
 use corering_resp::{Reply, Request};
 
 use super::batch_ops::BatchOp;
@@ -31,7 +31,9 @@ const COLLECTION_BYTES: usize = 160;
 /// Bytes charged for the reply of a receive or claim. A pipeline has up to 64 of them in flight.
 const FETCH_BYTES: usize = UNKNOWN_BYTES / 4;
 /// Number of keys to read between yields.
-const READS_PER_YIELD: usize = 128;
+pub const READS_PER_YIELD: usize = 128;
+/// Bytes of large values that are loaded before an operation on several keys.
+const PROBED_BYTES_MAX: usize = 4 << 20;
 /// Number of collection entries to reply between yields.
 pub const ENTRIES_PER_YIELD: u64 = 512;
 
@@ -48,6 +50,8 @@ pub struct CommandExecutor {
     /// The current request follows others in a pipeline.
     pub pipelined: bool,
     pub batching: BatchingPolicy,
+    /// See [`Progress::Cold`].
+    pub cold: Vec<ColdRange>,
 }
 
 /// How far the executor got with a command's work.
@@ -57,6 +61,8 @@ pub enum Progress {
     Finished,
     /// The work must yield. The connection's task continues it.
     Unfinished,
+    /// Nothing was done. The work is run again once the executor's `cold` ranges are in memory.
+    Cold,
 }
 
 /// How an operation is submitted and batched.
@@ -89,6 +95,7 @@ impl CommandExecutor {
             captured: None,
             pipelined: false,
             batching: BatchingPolicy::default(),
+            cold: Vec::new(),
         }
     }
 
@@ -173,10 +180,53 @@ impl CommandExecutor {
 
     /// Runs or starts a command's work. The work is passed by reference, to avoid a move for each
     /// command.
-    pub fn run(&mut self, work: &mut Work<'_>, batch_bytes: Option<usize>) -> Result<Progress, CommandError> {
+    #[inline(always)]
+    pub fn run(
+        &mut self,
+        work: &mut Work<'_>,
+        batch_bytes: Option<usize>,
+        on_miss: OnMiss,
+    ) -> Result<Progress, CommandError> {
+        self.try_run(work, batch_bytes, on_miss).or_else(|error| self.suspend_if_cold(error))
+    }
+
+    #[cold]
+    fn suspend_if_cold(&mut self, error: CommandError) -> Result<Progress, CommandError> {
+        let Some(cold) = error.cause().and_then(ColdRange::of) else { return Err(error) };
+        self.cold.push(cold.clone());
+        self.batcher.probing.record(true);
+        Ok(Progress::Cold)
+    }
+
+    /// Whether an operation on these keys would wait for the disk while it holds their shards.
+    #[inline(always)]
+    fn is_cold(&mut self, work: &Work<'_>, on_miss: OnMiss) -> bool {
+        self.batcher.probing.is_due() && on_miss == OnMiss::Fail && self.probe(work)
+    }
+
+    #[inline(never)]
+    fn probe(&mut self, work: &Work<'_>) -> bool {
+        let keys = work.keys.all();
+        // Of the commands on several keys, the most common are deletes.
+        let value_len_max = match work.kind {
+            WorkKind::Delete => 0,
+            _ if keys.len() > 1 => PROBED_BYTES_MAX / keys.len(),
+            _ => usize::MAX,
+        };
+        self.cold =
+            self.ctx.client.cold_ranges(self.ctx.keyspace, &keys[..keys.len().min(READS_PER_YIELD)], value_len_max);
+        self.batcher.probing.record(!self.cold.is_empty());
+        !self.cold.is_empty()
+    }
+
+    fn try_run(
+        &mut self,
+        work: &mut Work<'_>,
+        batch_bytes: Option<usize>,
+        on_miss: OnMiss,
+    ) -> Result<Progress, CommandError> {
         if self.ctx.receipt.is_some() && would_skip_receipt(work, batch_bytes) {
-            self.run_as_op(work, batch_bytes);
-            return Ok(Progress::Finished);
+            return Ok(self.run_unless_cold(work, batch_bytes, on_miss));
         }
         let key = work.keys.first();
         match &mut work.kind {
@@ -198,30 +248,33 @@ impl CommandExecutor {
             }
             WorkKind::Delete if batch_bytes.is_none() && work.guards.is_empty() => {
                 if let Some(shard) = self.direct_write_shard(key) {
+                    if self.is_cold(work, on_miss) {
+                        return Ok(Progress::Cold);
+                    }
                     self.delete_direct(shard, key);
                     return Ok(Progress::Finished);
                 }
             }
             WorkKind::Read(f) if self.can_read_in_place(&work.guards, key) => {
-                return self.read_in_place(key, *f).map(|()| Progress::Finished);
+                return self.read_in_place(key, *f, on_miss).map(|()| Progress::Finished);
             }
             WorkKind::Inspect(f) if self.can_read_in_place(&work.guards, key) => {
-                return self.inspect_in_place(key, f).map(|()| Progress::Finished);
+                return self.inspect_in_place(key, on_miss, f).map(|()| Progress::Finished);
             }
             WorkKind::InspectWithArgs(request, f) if self.can_read_in_place(&work.guards, key) => {
                 return self
-                    .inspect_in_place(key, |found, reply| f(found, *request, reply))
+                    .inspect_in_place(key, on_miss, |found, reply| f(found, *request, reply))
                     .map(|()| Progress::Finished);
             }
             WorkKind::Range(request, entries) => {
                 if !self.can_read_in_place(&work.guards, key) {
                     return Ok(Progress::Unfinished);
                 }
-                entries.is_large = !self.reply_small_range(key, *request, entries)?;
+                entries.is_large = !self.reply_small_range(key, *request, entries, on_miss)?;
                 return Ok(if entries.is_large { Progress::Unfinished } else { Progress::Finished });
             }
             WorkKind::Visit(visit) if work.keys.only().is_some() && self.can_read_in_place(&work.guards, key) => {
-                return self.visit_one(key, &mut **visit).map(|()| Progress::Finished);
+                return self.visit_one(key, &mut **visit, on_miss).map(|()| Progress::Finished);
             }
             WorkKind::Call(service) if matches!(service.kind, CallKind::Wait(..)) => return Ok(Progress::Unfinished),
             WorkKind::OverAllKeys(_)
@@ -242,8 +295,17 @@ impl CommandExecutor {
             }
             _ => {}
         }
+        Ok(self.run_unless_cold(work, batch_bytes, on_miss))
+    }
+
+    #[inline(always)]
+    fn run_unless_cold(&mut self, work: &mut Work<'_>, batch_bytes: Option<usize>, on_miss: OnMiss) -> Progress {
+        let reads_keys = !matches!(work.kind, WorkKind::Put(..) | WorkKind::PutAll(_) | WorkKind::Call(_));
+        if reads_keys && self.is_cold(work, on_miss) {
+            return Progress::Cold;
+        }
         self.run_as_op(work, batch_bytes);
-        Ok(Progress::Finished)
+        Progress::Finished
     }
 
     /// Runs the work as an atomic operation over its keys.
@@ -286,9 +348,10 @@ impl CommandExecutor {
         key: &[u8],
         request: Request<'_>,
         entries: &RangeRead,
+        on_miss: OnMiss,
     ) -> Result<bool, CommandError> {
         let RangeRead { value_type, find, shape, .. } = *entries;
-        self.inspect_in_place(key, |found, reply| {
+        self.inspect_in_place(key, on_miss, |found, reply| {
             found.with_collection(value_type, |collection| {
                 let range = find(collection, request)?;
                 // Fields that expire during the reply would be missing after its header has
@@ -304,11 +367,11 @@ impl CommandExecutor {
     }
 
     /// Reads a key's value on the calling thread and lets `f` write the reply.
-    fn read_in_place(&mut self, key: &[u8], f: ReadFn) -> CommandResult {
+    fn read_in_place(&mut self, key: &[u8], f: ReadFn, on_miss: OnMiss) -> CommandResult {
         let (ctx, buffer) = self.context_and_buffer();
         let mut reply = Reply::new(buffer, ctx.form());
         let (found, outcome) =
-            ctx.client.get_with(ctx.keyspace, key, |found| (found.is_some(), f(found, &mut reply)))?;
+            ctx.client.reads(on_miss).get_with(ctx.keyspace, key, |found| (found.is_some(), f(found, &mut reply)))?;
         self.count_lookup(key, found);
         outcome
     }
@@ -317,24 +380,26 @@ impl CommandExecutor {
     pub fn inspect_in_place<T>(
         &mut self,
         key: &[u8],
+        on_miss: OnMiss,
         mut f: impl FnMut(&KeyView<'_>, &mut Reply<'_>) -> Result<T, CommandError>,
     ) -> Result<T, CommandError> {
         let (ctx, buffer) = self.context_and_buffer();
         let (CommandContext { client, keyspace, .. }, form) = (ctx, ctx.form());
         let before = buffer.len();
-        let (found, outcome) = client.look(key, |view| {
+        let looked = client.reads(on_miss).look(key, |view| {
             let found = KeyView::new(view, *keyspace, key)?;
             Ok::<_, CommandError>((found.value.is_some(), f(&found, &mut Reply::new(buffer, form))))
-        })??;
-        if outcome.is_err() {
+        });
+        if !matches!(looked, Ok(Ok((_, Ok(_))))) {
             buffer.truncate(before);
         }
+        let (found, outcome) = looked??;
         self.count_lookup(key, found);
         outcome
     }
 
-    fn visit_one(&mut self, key: &[u8], visit: &mut dyn KeyVisitor) -> CommandResult {
-        self.inspect_in_place(key, |found, reply| {
+    fn visit_one(&mut self, key: &[u8], visit: &mut dyn KeyVisitor, on_miss: OnMiss) -> CommandResult {
+        self.inspect_in_place(key, on_miss, |found, reply| {
             visit.begin(1, reply);
             visit.visit(found, reply)?;
             visit.end(reply);

@@ -34,6 +34,7 @@ pub mod landmarks;
 pub mod lookups;
 pub mod operation;
 pub mod output;
+pub mod probing;
 pub mod receipts;
 pub mod scan;
 pub mod sequencer;

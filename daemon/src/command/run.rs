@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use corering_engine::Keyspace;
+use corering_engine::{Keyspace, OnMiss};
 use corering_exec::cell::Response;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::executor::Progress;
@@ -10,12 +10,15 @@ use corering_exec::work::{PreparedCommand, Work, WorkResult};
 use corering_resp::Request;
 use corering_types::args::parse_database;
 
+use super::admin::tracking::track_reads;
+use super::admit::Origin;
+use super::intents;
 use super::key_audit::audit;
 use super::lock::guard;
 use super::permissions;
 use super::secrets::{REDACTED, secret_positions};
 use super::table::{self, CommandEntry};
-use crate::command::spec::{Flags, Handler};
+use crate::command::spec::{CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
 use crate::connection::stats::command_times::{BusyTime, SLOW_ARG_BYTES_MAX, SLOW_ARGS_MAX, STALL_NS, SlowLogEntry};
 
@@ -29,7 +32,7 @@ pub enum Started<'a> {
 /// The remaining work of a request.
 pub enum Remaining<'a> {
     All,
-    /// It must be ordered after an operation that has not finished.
+    /// It must be ordered after an operation that has not finished, or it needs data from the disk.
     Work(Box<Work<'a>>, Option<usize>),
     /// It has started, and has used this much of the thread's time.
     Rest(Box<Work<'a>>, BusyTime),
@@ -53,7 +56,7 @@ pub fn start<'a>(session: &mut Session, entry: &CommandEntry, request: Request<'
     if !session.try_order_after_batches(batch_bytes) {
         return into_pending(work_result, |work| Remaining::Work(work, batch_bytes));
     }
-    match run_work(session, entry, request, work, batch_bytes, started_ns) {
+    match run_work(session, entry, request, work, (batch_bytes, OnMiss::Fail), started_ns) {
         (Ok(Progress::Finished), _) => {
             if work.only_borrows() {
                 std::mem::forget(work_result);
@@ -61,6 +64,7 @@ pub fn start<'a>(session: &mut Session, entry: &CommandEntry, request: Request<'
             Started::Finished(Ok(()))
         }
         (Ok(Progress::Unfinished), busy) => into_pending(work_result, |work| Remaining::Rest(work, busy)),
+        (Ok(Progress::Cold), _) => into_pending(work_result, |work| Remaining::Work(work, batch_bytes)),
         (Err(error), _) => Started::Finished(Err(error)),
     }
 }
@@ -100,16 +104,38 @@ async fn run_rest(
             if matches!(entry.command.handler, Handler::Async(_)) || entry.command.flags.has(Flags::PUBSUB) {
                 session.settle().await;
             }
+            if entry.command.group == CommandGroup::Scripting {
+                load_named_keys(session, entry, request).await;
+            }
             return run_on_connection(session, entry, request).await;
         }
         Remaining::Work(mut work, batch_bytes) => {
-            session.order_after_batches(batch_bytes).await;
-            let started_ns = start_timer(session);
-            let (progress, busy) = run_work(session, entry, request, &mut work, batch_bytes, started_ns);
-            if progress? == Progress::Finished {
-                return Ok(());
+            let mut loads = 0;
+            loop {
+                let is_cold = !session.executor.cold.is_empty();
+                if is_cold {
+                    // After an error the command reads for itself: it may not need the failing part.
+                    loads = if session.load_cold_ranges().await.is_ok() { loads + 1 } else { usize::MAX };
+                    if intents::must_wait(session, entry, request)
+                        && !Box::pin(intents::wait(session, entry, request)).await?
+                    {
+                        return Ok(());
+                    }
+                    session.interrupt_timing();
+                }
+                session.order_after_batches(batch_bytes).await;
+                if is_cold && session.tracks() {
+                    // An invalidation during the wait has ended the tracking of its key.
+                    track_reads(session, entry, request, Origin::Queued);
+                }
+                let (how, started_ns) = ((batch_bytes, OnMiss::after(loads)), start_timer(session));
+                let (progress, busy) = run_work(session, entry, request, &mut work, how, started_ns);
+                match progress? {
+                    Progress::Finished => return Ok(()),
+                    Progress::Unfinished => break (work, busy),
+                    Progress::Cold => {}
+                }
             }
-            (work, busy)
         }
         Remaining::Rest(rest, busy) => (rest, busy),
     };
@@ -118,6 +144,12 @@ async fn run_rest(
     session.interrupt_timing();
     record_call(session, entry, request, busy.plus(more_busy), outcome.is_err());
     outcome
+}
+
+/// Loads the keys of a command that will run inside an atomic operation, which cannot be suspended.
+async fn load_named_keys(session: &Session, entry: &CommandEntry, request: Request<'_>) {
+    let positions = entry.command.keys.iter().flat_map(|keys| keys.positions(request));
+    session.load_keys(positions.map(|position| request.arg(position))).await;
 }
 
 #[inline(always)]
@@ -137,12 +169,12 @@ fn run_work(
     entry: &CommandEntry,
     request: Request<'_>,
     work: &mut Work<'_>,
-    batch_bytes: Option<usize>,
+    (batch_bytes, on_miss): (Option<usize>, OnMiss),
     started_ns: u64,
 ) -> (Result<Progress, CommandError>, BusyTime) {
-    let progress = session.executor.run(work, batch_bytes);
+    let progress = session.executor.run(work, batch_bytes, on_miss);
     let busy = stop_timer(session, started_ns);
-    if !matches!(progress, Ok(Progress::Unfinished)) {
+    if !matches!(progress, Ok(Progress::Unfinished | Progress::Cold)) {
         record_call(session, entry, request, busy, progress.is_err());
     }
     (progress, busy)
@@ -199,6 +231,9 @@ pub async fn prepare_command(
     request: Request<'_>,
 ) -> Result<PreparedCommand, CommandError> {
     if let Some(handler) = entry.command.handler.key_handler() {
+        if !matches!(entry.command.name, "set" | "mset") {
+            load_named_keys(session, entry, request).await;
+        }
         let started_ns = start_timer(session);
         let mut work_result = handler(session.ctx(), request);
         audit(entry, request, &mut work_result);

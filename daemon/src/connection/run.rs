@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use corering_engine::services::Waiting;
-use corering_engine::{Error, Snapshot, Tx};
+use corering_engine::{ColdRange, Error, OnMiss, Snapshot, Tx};
 use corering_exec::blocked_clients::{BlockRequest, WaitGuard, WaitOutcome};
 use corering_exec::cell::Response;
 use corering_exec::entry_range::EntryRange;
 use corering_exec::errors::{CommandError, CommandResult};
-use corering_exec::executor::{CommandExecutor, ENTRIES_PER_YIELD};
+use corering_exec::executor::{CommandExecutor, ENTRIES_PER_YIELD, READS_PER_YIELD};
 use corering_exec::key_view::{KeyView, STREAM};
 use corering_exec::operation::lift_engine_error;
 use corering_exec::scan::{KeyScan, KeyVisitor};
@@ -37,7 +37,7 @@ impl Session {
         let keys = work.keys.all().into_owned();
         match work.kind {
             WorkKind::Range(request, entries) => {
-                if !entries.is_large && self.executor.reply_small_range(keys[0], request, &entries)? {
+                if !entries.is_large && self.executor.reply_small_range(keys[0], request, &entries, OnMiss::Wait)? {
                     return Ok(());
                 }
                 self.reply_large_range(request, keys[0], *entries).await
@@ -79,8 +79,25 @@ impl Session {
             // No other kind of work yields.
             kind => {
                 work.kind = kind;
-                self.executor.run(&mut work, None).map(drop)
+                self.executor.run(&mut work, None, OnMiss::Wait).map(drop)
             }
+        }
+    }
+
+    /// Loads the ranges for which the executor has suspended a command.
+    pub async fn load_cold_ranges(&mut self) -> CommandResult {
+        let ranges = std::mem::take(&mut self.executor.cold);
+        Ok(ColdRange::load_all(&ranges, &*self.server.executor).await?)
+    }
+
+    /// Loads the values of the first keys together, if some may not be in memory. The reads that
+    /// follow report any error.
+    pub async fn load_keys(&self, keys: impl Iterator<Item = &[u8]>) {
+        let probing = &self.executor.batcher.probing;
+        if probing.is_due() {
+            let keys: Vec<&[u8]> = keys.take(READS_PER_YIELD).collect();
+            let loading = self.client().load_keys(&*self.server.executor, self.keyspace(), &keys);
+            probing.record(Box::pin(loading).await.unwrap_or(true));
         }
     }
 
@@ -171,6 +188,9 @@ impl Session {
         let (mut held, mut are_readable) = (Vec::new(), false);
         visit.begin(keys.len(), &mut Reply::new(&mut held, form));
         for (i, key) in keys.iter().enumerate() {
+            if i.is_multiple_of(READS_PER_YIELD) {
+                self.load_keys(keys[i..].iter().copied()).await;
+            }
             let visited = client.look_at(&snapshot, key, |view| {
                 let found = KeyView::new(view, keyspace, key)?;
                 self.count_lookup(key, found.value.is_some());
@@ -241,7 +261,7 @@ impl Session {
         let mut seen = 0_usize;
         while let Some(next) = range {
             let mut scan = client.scan_async(&snapshot, next).await?;
-            while let Some((key, value)) = scan.next_stored()? {
+            while let Some((key, value)) = scan.next_key()? {
                 if !key_scan.visit(key, value) {
                     break;
                 }

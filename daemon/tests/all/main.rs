@@ -24,6 +24,7 @@ mod cluster_operations;
 mod cluster_reads;
 mod cluster_replicas;
 mod cluster_storage;
+mod cold_reads;
 mod collections;
 mod common;
 mod compat;

@@ -176,7 +176,7 @@ fn sleep(seconds: &[u8]) {
 }
 
 fn object(session: &mut Session, key: &[u8]) -> CommandResult {
-    session.executor.inspect_in_place(key, |found, reply| {
+    session.executor.inspect_in_place(key, corering_engine::OnMiss::Wait, |found, reply| {
         let value = rdb_value::read(found)?.ok_or(CommandError::fixed("ERR no such key"))?;
         let kind = found.value.map_or("none", |value| type_name(value.kind));
         reply.simple(&format!(
@@ -292,7 +292,7 @@ async fn digest(session: &mut Session) -> CommandResult {
         let client = session.client().clone();
         let snapshot = client.snapshot_async().await?;
         let (mut keys, mut scan) = (Vec::new(), client.scan_async(&snapshot, ScanRange::all(keyspace)).await?);
-        while let Some((key, value)) = scan.next_stored()? {
+        while let Some((key, value)) = scan.next_key()? {
             keys.push((key.to_vec(), value.expiry));
         }
         drop(scan);

@@ -83,7 +83,7 @@ fn key_counts(shared: &Shared) -> Result<Arc<Vec<KeyCount>>, Error> {
     let by_scan = |database| {
         let (mut counting, view) = (CountScan::new(Keyspace(database), client.clock().wall_ms()), client.view()?);
         let mut scan = client.scan(&view, counting.begin())?;
-        while let Some((key, value)) = scan.next_stored()? {
+        while let Some((key, value)) = scan.next_key()? {
             counting.visit(key, value);
         }
         Ok::<_, Error>(counting.count)

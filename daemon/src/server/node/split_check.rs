@@ -117,8 +117,8 @@ fn start(client: &Client, budgets: &[Budget], lower: SlotRange) -> Option<Measur
 fn measure(client: &Client, keyspace: Keyspace, lower: SlotRange) -> Result<[u64; 2], Error> {
     let (snapshot, mut halves) = (client.view()?, [0; 2]);
     let mut scan = client.scan(&snapshot, ScanRange::all(keyspace))?;
-    while let Some((key, value)) = scan.next_stored()? {
-        let mut bytes = value.bytes.len() as u64;
+    while let Some((key, value, len)) = scan.next_measured()? {
+        let mut bytes = len as u64;
         if value.kind != Kind::BYTES {
             let whole = client
                 .look_at(&snapshot, key, |view| value_bytes(&KeyView::new(view, keyspace, key).ok()?, SAMPLES).ok());
