@@ -15,10 +15,10 @@ enum { PAGE_LEN = 4096, PREFETCHED_LEN_MAX = 64 * PAGE_LEN };
 /* Returns null for the defaults, which the library then need not validate, and else `storage`. */
 static const corering_read_options *read_options(const crpy_call *call, corering_read_options *storage)
 {
-    if (call->keyspace == 0 && call->target->snapshot == NULL) {
+    if (call->keyspace == 0 && call->target->snapshot == NULL && call->target->read_flags == 0) {
         return NULL;
     }
-    *storage = (corering_read_options){sizeof *storage, call->keyspace, 0, call->target->snapshot};
+    *storage = (corering_read_options){sizeof *storage, call->keyspace, 0, call->target->snapshot, call->target->read_flags};
     return storage;
 }
 

@@ -24,12 +24,12 @@ int64_t crpy_put(corering_db *db, const char *key, size_t key_len, const char *v
 
 /* Returns a value's length, or a negative code if there is no value. */
 int64_t crpy_get_into(corering_db *db, const char *key, size_t key_len, uint32_t keyspace, corering_snapshot *snapshot,
-                      char *buffer, size_t capacity, uint64_t *version);
+                      uint64_t flags, char *buffer, size_t capacity, uint64_t *version);
 
 /* Gets the values of `count` keys that are packed in `keys`. A length of SIZE_MAX marks a missing
  * key. */
 int32_t crpy_multi_get(corering_db *db, const char *keys, const size_t *key_lens, size_t count, uint32_t keyspace,
-                       corering_snapshot *snapshot, crpy_rows *rows);
+                       corering_snapshot *snapshot, uint64_t flags, crpy_rows *rows);
 
 /* At most `limit` rows: key, value, key, value. `metadata`, if not null, gets the version and the
  * expiry of each row. */
@@ -126,9 +126,9 @@ static int64_t crpy_length(corering_status status, size_t len)
 }
 
 int64_t crpy_get_into(corering_db *db, const char *key, size_t key_len, uint32_t keyspace, corering_snapshot *snapshot,
-                      char *buffer, size_t capacity, uint64_t *version)
+                      uint64_t flags, char *buffer, size_t capacity, uint64_t *version)
 {
-    corering_read_options options = {sizeof options, keyspace, 0, snapshot};
+    corering_read_options options = {sizeof options, keyspace, 0, snapshot, flags};
     size_t len;
     const corering_status status = corering_get_into(db, key, key_len, &options, buffer, capacity, &len, version);
     return crpy_length(status, len);
@@ -142,9 +142,9 @@ int64_t crpy_put(corering_db *db, const char *key, size_t key_len, const char *v
 }
 
 int32_t crpy_multi_get(corering_db *db, const char *keys, const size_t *key_lens, size_t count, uint32_t keyspace,
-                       corering_snapshot *snapshot, crpy_rows *rows)
+                       corering_snapshot *snapshot, uint64_t flags, crpy_rows *rows)
 {
-    corering_read_options options = {sizeof options, keyspace, 0, snapshot};
+    corering_read_options options = {sizeof options, keyspace, 0, snapshot, flags};
     corering_bytes *given = calloc(count + 1, sizeof *given);
     corering_bytes *values = calloc(count + 1, sizeof *values);
     size_t *lens = realloc(rows->lens, (count + 1) * sizeof *lens);

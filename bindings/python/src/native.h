@@ -29,6 +29,7 @@ typedef struct crpy_target {
     corering_db *db;
     corering_snapshot *snapshot;
     uint32_t keyspace;
+    uint32_t read_flags;
     /* The database is known to be read-only, so it deletes no SSTable. */
     bool read_only;
     /* The last value that was read did not fit on the stack. */

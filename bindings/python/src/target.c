@@ -22,13 +22,13 @@ bool crpy_target_check(crpy_target *target, corering_status status)
 
 static PyObject *target_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
 {
-    static char *names[] = {"owner_class", "check", "db", "snapshot", "keyspace", "read_only", NULL};
+    static char *names[] = {"owner_class", "check", "db", "snapshot", "keyspace", "read_only", "read_flags", NULL};
     PyObject *owner_class, *check;
     unsigned long long db, snapshot;
-    unsigned int keyspace;
+    unsigned int keyspace, read_flags;
     int read_only;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOKKIp", names, &owner_class, &check, &db, &snapshot, &keyspace,
-                                     &read_only)) {
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOKKIpI", names, &owner_class, &check, &db, &snapshot, &keyspace,
+                                     &read_only, &read_flags)) {
         return NULL;
     }
     crpy_target *target = (crpy_target *)PyType_GenericAlloc(type, 0);
@@ -43,6 +43,7 @@ static PyObject *target_new(PyTypeObject *type, PyObject *args, PyObject *keywor
     target->snapshot = (corering_snapshot *)(uintptr_t)snapshot;
     target->keyspace = keyspace;
     target->read_only = read_only;
+    target->read_flags = read_flags;
     return (PyObject *)target;
 }
 

@@ -28,7 +28,7 @@ from .caching import AsyncCache as AsyncCache
 from .calls import Name
 from .completions import Completions, closed_error
 from .database import Batch, Database, Snapshot, open_database
-from .errors import ClosedError, Error, NotHeldError
+from .errors import BusyError, ClosedError, Error, NotHeldError
 from .loading import LoadProgress
 from .locks import DEFAULT_TTL, Lock, LockEntry, LockPart, Loss, Session, SessionInfo, SessionKey, session_options
 from .maintenance import Report
@@ -36,6 +36,8 @@ from .operations import Operation, Result
 from .prepared import PreparedTransaction
 from .queues import AsyncMessageQueue as AsyncMessageQueue
 from .ranges import Bounds, Selection
+from .reading import Reader
+from .resident import ResidentReader
 from .sagas import AsyncSaga as AsyncSaga
 from .sagas import SagaOptions
 from .settings import (
@@ -88,6 +90,8 @@ class AsyncDatabase(Completions):
     def __init__(self, db: Database, *, capacity: int = 1024, owns: bool = False) -> None:
         super().__init__(db, capacity)
         self._owns = owns
+        # A subclass may override the reads.
+        self._resident: Reader = ResidentReader(db) if db.__class__ is Database else db
         self._transaction_class = RemoteTransaction if db._remote else AsyncTransaction
         self._watches: weakref.WeakSet[AsyncWatch] = weakref.WeakSet()
         self._shutdown: Optional[asyncio.Task[None]] = None
@@ -119,37 +123,65 @@ class AsyncDatabase(Completions):
         """Returns the value of a key, or `default`. Sees every acknowledged write."""
         if self._db._remote:
             return await self._read(lambda: self._db.get(key, default, keyspace=keyspace))
+        try:
+            return self._resident.get(key, default, keyspace=keyspace)
+        except BusyError:
+            await self._load(key, keyspace)
         return self._db.get(key, default, keyspace=keyspace)
 
     async def get_value(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[Value]:
         """The value of a key with its version and expiry, or None."""
         if self._db._remote:
             return await self._read(lambda: self._db.get_value(key, keyspace=keyspace))
+        try:
+            return self._resident.get_value(key, keyspace=keyspace)
+        except BusyError:
+            await self._load(key, keyspace)
         return self._db.get_value(key, keyspace=keyspace)
 
     async def get_buffer(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[memoryview]:
         """Like `Database.get_buffer`."""
         if self._db._remote:
             return await self._read(lambda: self._db.get_buffer(key, keyspace=keyspace))
+        try:
+            return self._resident.get_buffer(key, keyspace=keyspace)
+        except BusyError:
+            await self._load(key, keyspace)
         return self._db.get_buffer(key, keyspace=keyspace)
 
     async def exists(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> bool:
         """Whether there is such a key."""
         if self._db._remote:
             return await self._read(lambda: self._db.exists(key, keyspace=keyspace))
+        try:
+            return self._resident.exists(key, keyspace=keyspace)
+        except BusyError:
+            await self._load(key, keyspace)
         return self._db.exists(key, keyspace=keyspace)
 
     async def type(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[str]:
         """Like `Database.type`."""
         if self._db._remote:
             return await self._read(lambda: self._db.type(key, keyspace=keyspace))
+        try:
+            return self._resident.type(key, keyspace=keyspace)
+        except BusyError:
+            await self._load(key, keyspace)
         return self._db.type(key, keyspace=keyspace)
 
     async def multi_get(self, keys: list[BytesLike], *, keyspace: KeyspaceLike = 0) -> list[Optional[bytes]]:
         """Returns the values of many keys, in their order; None for a missing key."""
-        if self._db._remote:
-            return await self._read(lambda: self._db.multi_get(keys, keyspace=keyspace))
-        return self._db.multi_get(keys, keyspace=keyspace)
+        keys = list(keys)
+        if not self._db._remote:
+            with contextlib.suppress(BusyError):
+                return self._resident.multi_get(keys, keyspace=keyspace)
+        return await self._read(lambda: self._db.multi_get(keys, keyspace=keyspace))
+
+    async def _load(self, key: BytesLike, keyspace: KeyspaceLike) -> None:
+        """Reads a key from the disk while other tasks run. The read that follows reports any error."""
+        if asyncio.get_running_loop() is self._loop:
+            with contextlib.suppress(Error):
+                await self._run(Operation.get(key, keyspace=keyspace), None)
 
     async def snapshot(self) -> Snapshot:
         """Takes a snapshot of the whole database, in another thread because it may wait for a

@@ -19,9 +19,16 @@ def compiled(function: F) -> F:
 
 
 def new_target(
-    owner_class: type, check: Callable[[int], int], db: Any, *, snapshot: Any = ffi.NULL, keyspace: int = 0, read_only: bool = False
+    owner_class: type,
+    check: Callable[[int], int],
+    db: Any,
+    *,
+    snapshot: Any = ffi.NULL,
+    keyspace: int = 0,
+    read_only: bool = False,
+    read_flags: int = 0,
 ) -> Target:
     """Creates an object's `_target`. `check` must not refer to that object, because the garbage
     collector does not look into a target.
     """
-    return Target(owner_class, check, int(ffi.cast("uintptr_t", db)), int(ffi.cast("uintptr_t", snapshot)), keyspace, read_only)
+    return Target(owner_class, check, int(ffi.cast("uintptr_t", db)), int(ffi.cast("uintptr_t", snapshot)), keyspace, read_only, read_flags)

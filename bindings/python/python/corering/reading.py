@@ -64,6 +64,7 @@ class Reader:
 
     _db: Any
     _snapshot: Any = ffi.NULL
+    _read_flags = 0
     #: Raises for a status below zero, and forwards the engine's messages.
     _check: Callable[[int], int]
 
@@ -79,7 +80,7 @@ class Reader:
             buffer = _buffer
             data = buffer.data
             found = lib.crpy_get_into(
-                self._db, key, len(key), keyspace, self._snapshot, data, buffer.capacity, ffi.NULL
+                self._db, key, len(key), keyspace, self._snapshot, self._read_flags, data, buffer.capacity, ffi.NULL
             )
             if found >= 0:
                 return _unpack(data, found)
@@ -96,7 +97,7 @@ class Reader:
     def get_value(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[Value]:
         """The value of a key with its version and expiry, or None."""
         key = as_bytes(key)
-        options = read_options(self._db, keyspace, self._snapshot)
+        options = read_options(self._db, keyspace, self._snapshot, self._read_flags)
         value = ffi.new("corering_value *")
         if self._check(lib.corering_get(self._db, key, len(key), options, value)) == lib.CORERING_NOT_FOUND:
             return None
@@ -114,7 +115,7 @@ class Reader:
         and SSTables cannot be freed, so copy what you keep for long.
         """
         key = as_bytes(key)
-        options = read_options(self._db, keyspace, self._snapshot)
+        options = read_options(self._db, keyspace, self._snapshot, self._read_flags)
         value = ffi.new("corering_value *")
         if self._check(lib.corering_get_pinned(self._db, key, len(key), options, value)) == lib.CORERING_NOT_FOUND:
             return None
@@ -127,7 +128,7 @@ class Reader:
         lens = ffi.new("size_t[]", [len(key) for key in key_bytes])
         rows = new_rows()
         status = lib.crpy_multi_get(
-            self._db, b"".join(key_bytes), lens, len(key_bytes), keyspace_number(keyspace, self._db), self._snapshot, rows
+            self._db, b"".join(key_bytes), lens, len(key_bytes), keyspace_number(keyspace, self._db), self._snapshot, self._read_flags, rows
         )
         self._check(status)
         return list(split_rows(rows))
@@ -229,7 +230,7 @@ class Reader:
         """
         key = as_bytes(key)
         found = ffi.new("uint32_t *")
-        options = read_options(self._db, keyspace, self._snapshot)
+        options = read_options(self._db, keyspace, self._snapshot, self._read_flags)
         if self._check(lib.corering_key_type(self._db, key, len(key), options, found)) == lib.CORERING_NOT_FOUND:
             return None
         return _TYPE_NAMES.get(found[0], "other")

@@ -120,9 +120,9 @@ def keyspace_number(keyspace: KeyspaceLike, db: Any) -> int:
     return operator.index(keyspace)
 
 
-def read_options(db: Any, keyspace: KeyspaceLike, snapshot: Any = ffi.NULL) -> Any:
+def read_options(db: Any, keyspace: KeyspaceLike, snapshot: Any = ffi.NULL, flags: int = 0) -> Any:
     """A corering_read_options."""
-    return ffi.new("corering_read_options *", [ffi.sizeof("corering_read_options"), keyspace_number(keyspace, db), 0, snapshot])
+    return ffi.new("corering_read_options *", [ffi.sizeof("corering_read_options"), keyspace_number(keyspace, db), 0, snapshot, flags])
 
 
 @dataclass(frozen=True)
