@@ -252,7 +252,7 @@ impl Source {
                 return (filled, FillEnd::Limit);
             }
             let next = match self {
-                Source::Stored(scan) if keys_only => scan.next_key_kept().map_err(Failure::from),
+                Source::Stored(scan) if keys_only => scan.next_unread_kept().map_err(Failure::from),
                 Source::Stored(scan) => scan.next_kept().map_err(Failure::from),
                 Source::Paged(pages) => pages.next_ref(limit - filled as u64),
             };

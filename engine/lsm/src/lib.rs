@@ -40,6 +40,7 @@ pub mod read_state;
 mod row_index;
 pub mod run_builder;
 pub mod sample;
+mod scan_values;
 mod scan_window;
 mod sections;
 mod skiplist;

@@ -7,22 +7,21 @@
 use std::ops::{Bound, Deref};
 use std::sync::Arc;
 
-use corering_base::error::{Error, Result};
+use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace, Kind};
 use corering_base::now::Now;
 use corering_base::value::ValueRef;
 use corering_format::compressed::DecompressedBlock;
 
 use super::deleted_ranges::DeletedRangeIndex;
-use super::file::ReadPurpose;
 use super::merge::{Direction, MergePicker, Positioned};
 use super::position::Position;
 use super::range::Range;
 use super::range_tombstones::RangeTombstones;
 use super::read_state::ReadState;
+use super::scan_values::ScanValues;
 use super::scan_window::ScanWindow;
 use super::source::{Cursor, trusted_cursor_count};
-use super::value_tables::{LoadedValue, ValueTables, is_reference};
 
 /// Returns whether a shard owns a key.
 pub type OwnershipFilter<'a> = Arc<dyn Fn(&[u8]) -> bool + Send + Sync + 'a>;
@@ -78,14 +77,6 @@ impl ShardCursor<'_> {
     }
 }
 
-/// Reads the value that a cursor's row refers to. `None` if the row has its value itself.
-fn read_value<'v>(source: &ShardCursor<'_>, values: &'v [(usize, ValueTables)]) -> Result<Option<LoadedValue<'v>>> {
-    static NONE: ValueTables = ValueTables::NONE;
-    let Some(position) = source.position().filter(|position| is_reference(&position.row().1)) else { return Ok(None) };
-    let values = values.iter().find(|(part, _)| *part == source.part).map_or(&NONE, |(_, values)| values);
-    values.read_in_order(position.keyspace, position.key(), position.row().1, ReadPurpose::Scan).map(Some)
-}
-
 /// The result of resolving a key with several versions.
 enum Resolution {
     /// This cursor has the visible version.
@@ -119,10 +110,7 @@ pub struct MergedScan<'a> {
     /// A row was unread since the last seek. While no cursor is selected, it is the first in the
     /// merge.
     has_unread: bool,
-    /// The value tables of the parts that have any.
-    values: Vec<(usize, ValueTables)>,
-    /// Large values that returned rows still borrow from.
-    loaded: Vec<DecompressedBlock>,
+    values: ScanValues,
 }
 
 /// After this many consecutive tombstones, the scan looks for a known deleted range.
@@ -165,11 +153,9 @@ impl<'a> MergedScan<'a> {
         let mut cursors = Vec::with_capacity(parts.iter().map(|part| part.state.cursor_count_max()).sum());
         let mut window =
             parts.iter().any(|part| !part.state.range_tombstones.is_empty()).then(Box::<ScanWindow>::default);
-        let mut values = Vec::new();
+        let mut values = ScanValues::default();
         for (part, ScanPart { state, at, owns }) in parts.into_iter().enumerate() {
-            if !state.tables.values().is_empty() {
-                values.push((part, state.tables.values().clone()));
-            }
+            values.add_part(part, state.tables.values());
             window.iter_mut().for_each(|window| window.push(&state.range_tombstones, at));
             state.for_each_cursor(at, |mut cursor| {
                 cursor.skip_damaged_blocks();
@@ -204,7 +190,6 @@ impl<'a> MergedScan<'a> {
             deleted_ranges: None,
             has_unread: false,
             values,
-            loaded: Vec::new(),
         })
     }
 
@@ -476,16 +461,24 @@ impl<'a> MergedScan<'a> {
     /// and affects only speed.
     #[inline(always)]
     pub fn next_expecting(&mut self, direction: Direction) -> Result<Option<(&[u8], ValueRef<'_>)>> {
-        let next = match self.advance_fast(direction) {
-            None => self.advance()?,
-            next => next,
+        // The paths join on the position, which the fast path has at hand. After a join on the
+        // cursor's index it would be looked up again.
+        let position = match self.advance_fast(direction) {
+            Some(next) if !self.is_at_reference(next) => self.cursors[next].position(),
+            next => self.advance_to_position(next)?,
         };
-        let Some(next) = next else { return Ok(None) };
+        Ok(position.map(Position::row))
+    }
+
+    /// `next` is the cursor that the fast path has advanced, if it has.
+    #[inline(never)]
+    fn advance_to_position(&mut self, next: Option<usize>) -> Result<Option<&Position>> {
+        let Some(next) = next.map_or_else(|| self.advance(), |next| Ok(Some(next)))? else { return Ok(None) };
         if self.is_at_reference(next) {
-            self.loaded.clear();
-            return self.row_with_value(next);
+            self.values.release();
+            return self.position_with_value(next);
         }
-        Ok(self.cursors[next].position().map(Position::row))
+        Ok(self.cursors[next].position())
     }
 
     /// Same as [`MergedScan::next`], but returns the reference in place of a large value.
@@ -502,10 +495,11 @@ impl<'a> MergedScan<'a> {
     #[inline(always)]
     pub fn next_pinned(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         let Some(next) = self.advance_pinned()? else { return Ok(None) };
-        if self.is_at_reference(next) {
-            return self.row_with_value(next);
-        }
-        Ok(self.cursors[next].position().map(Position::row))
+        let position = match self.is_at_reference(next) {
+            true => self.position_with_value(next)?,
+            false => self.cursors[next].position(),
+        };
+        Ok(position.map(Position::row))
     }
 
     /// Combines [`MergedScan::next_stored`] and [`MergedScan::next_pinned`].
@@ -537,21 +531,22 @@ impl<'a> MergedScan<'a> {
     /// The row of a cursor that is at a reference. If lost keys are skipped, the next readable row.
     #[cold]
     #[inline(never)]
-    fn row_with_value(&mut self, mut cursor: usize) -> Result<Option<(&[u8], ValueRef<'_>)>> {
-        while self.skips_gaps && matches!(read_value(&self.cursors[cursor], &self.values), Err(Error::Corrupt { .. })) {
+    fn position_with_value(&mut self, mut cursor: usize) -> Result<Option<&Position>> {
+        let is_lost = |source: &ShardCursor<'_>, values: &ScanValues| {
+            source.position().is_some_and(|stored| values.is_lost(source.part, stored))
+        };
+        while self.skips_gaps && is_lost(&self.cursors[cursor], &self.values) {
             let Some(next) = self.advance_pinned()? else { return Ok(None) };
             cursor = next;
         }
         let source = &self.cursors[cursor];
-        let Some((key, stored)) = source.position().map(Position::row) else { return Ok(None) };
-        let loaded = read_value(source, &self.values)?;
-        Ok(Some((key, loaded.map_or(stored, |loaded| loaded.resolve_into(stored, &mut self.loaded)))))
+        source.position().map(|stored| self.values.resolve(source.part, stored)).transpose()
     }
 
     /// Unpins the blocks of all rows returned so far.
     pub fn release(&mut self) {
         self.cursors.iter_mut().for_each(|source| source.pinned.clear());
-        self.loaded.clear();
+        self.values.release();
     }
 
     /// The fast path of [`MergedScan::advance`], for most rows of a scan in `direction`, which is a

@@ -26,7 +26,7 @@ const LOAD_BYTES_MAX: usize = 32 << 20;
 enum Found {
     Value(Option<Value>),
     /// The key is in none of the memtables, and this range of the tables is needed first.
-    Cold(ColdRange, ReadState, Now),
+    Cold(Box<(ColdRange, ReadState, Now)>),
 }
 
 impl Client {
@@ -70,7 +70,9 @@ impl Client {
         let found = self.run(&key, options, move |tx| match tx.get_unless_cold(keyspace, &own_key, on_miss) {
             Ok(value) => Ok(Found::Value(value.map(ValueRef::to_value))),
             Err(error) => match ColdRange::of(&error) {
-                Some(cold) => Ok(Found::Cold(cold.clone(), tx.shard_for(&own_key)?.state.clone(), *tx.now())),
+                Some(cold) => {
+                    Ok(Found::Cold(Box::new((cold.clone(), tx.shard_for(&own_key)?.state.clone(), *tx.now()))))
+                }
                 None => Err(error),
             },
         });
@@ -82,7 +84,7 @@ impl Client {
         let client = self.clone();
         found.then_with(move |found, completer, wakes| match found {
             Found::Value(value) => completer.complete_with(Ok(value), wakes),
-            Found::Cold(cold, state, now) => client.finish_get(keyspace, key, (cold, state, now), completer),
+            Found::Cold(cold) => client.finish_get(keyspace, key, *cold, completer),
         })
     }
 

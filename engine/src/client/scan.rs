@@ -246,10 +246,11 @@ impl Scan {
         Ok(self.merged.next_stored()?.map(without_bytes))
     }
 
-    /// Combines [`Scan::next_key`] and [`Scan::next_kept`].
-    pub fn next_key_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
+    /// Like [`Scan::next_stored_kept`], but a large value is not read: its bytes are empty.
+    #[doc(hidden)]
+    pub fn next_unread_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
-        Ok(self.merged.next_stored_pinned()?.map(without_bytes))
+        Ok(self.merged.next_stored_pinned()?.map(|row| if is_reference(&row.1) { without_bytes(row) } else { row }))
     }
 
     /// Like [`Scan::next_stored`], but a large value is not read: its bytes are empty. Also returns
