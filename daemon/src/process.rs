@@ -130,10 +130,11 @@ mod tests {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs_f64();
         assert!((now - 86_400.0..now + 2.0).contains(&Process::started().unwrap()));
         let started = std::time::Instant::now();
-        while started.elapsed().as_millis() < 50 {
-            std::hint::spin_loop();
+        // The kernel counts in ticks, and other processes may have the processors for a while.
+        while Process::cpu_times().user == 0.0 {
+            assert!(started.elapsed().as_secs() < 30, "no time in user mode");
+            (0..1_000_000).for_each(|_| std::hint::spin_loop());
         }
-        assert!(Process::cpu_times().user > 0.0);
         // The kernel's iowait counter can decrease.
         assert!(Process::idle_seconds().is_none_or(|idle| idle > 0.0));
         assert!(Process::os().starts_with("Linux "));

@@ -166,7 +166,8 @@ fn every_target_is_tested() {
 const FORMAT_DIRS: [&str; 3] =
     ["../engine/format/src", "../engine/raft/src/format", "../engine/src/replication/format"];
 /// Format files that another file's target covers.
-const COVERED_BY: [(&str, &str); 5] = [
+const COVERED_BY: [(&str, &str); 6] = [
+    ("value_reference", "block"),
     ("encrypted_record", "encryption"),
     ("keyring", "encryption"),
     ("change", "record"),

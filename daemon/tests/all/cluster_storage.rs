@@ -200,8 +200,9 @@ fn a_replica_with_a_corrupt_table_is_rebuilt_from_a_healthy_one() {
         (0..KEYS).for_each(|n| drop(client.call(&[b"SET".to_vec(), format!("key:{n}").into_bytes(), value(n, LEN)])));
     });
     cluster.stop(1);
-    let table = files_in(&cluster.dir(1)).into_iter().find(|path| path.extension().is_some_and(|end| end == "table"));
-    let (table, offset) = (table.unwrap(), LEN / 2);
+    let tables =
+        files_in(&cluster.dir(1)).into_iter().filter(|path| path.extension().is_some_and(|end| end == "table"));
+    let (table, offset) = (tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap(), LEN / 2);
     let mut bytes = std::fs::read(&table).unwrap();
     bytes[offset] ^= 4;
     std::fs::write(&table, bytes).unwrap();

@@ -103,6 +103,9 @@ fn check_raw(input: &[u8], find: Find) {
                 let hash = bloom::hash(entry.keyspace, entry.key);
                 let _ = find(&block, entry.keyspace, entry.key, hash, entry.ts);
                 let _ = block.entries().lower_bound(entry.keyspace, entry.key, entry.ts);
+                assert!(
+                    !corering_engine::format::value_reference::is_reference(&entry.op) || entry.op.value().len() == 4
+                );
             }
         }
     });
