@@ -37,7 +37,7 @@ def test_cold_keys_are_read_through_the_queue(tmp_path: Path, monkeypatch: pytes
             keys = list(VALUES)[:100]
             assert await asyncio.gather(*map(adb.get, keys)) == [VALUES[key] for key in keys]
             assert await adb.exists(b"120") and await adb.type(b"140") == "string"
-            assert await adb.get_buffer(b"161") == VALUES[b"161"] and await adb.get(bytearray(b"181")) == VALUES[b"181"]
+            assert bytes(await adb.get_buffer(b"161") or b"") == VALUES[b"161"] and await adb.get(bytearray(b"181")) == VALUES[b"181"]
             assert await adb.get_value(b"201") == db.get_value(b"201")
             assert await adb.multi_get([b"240", b"absent", b"261"]) == [VALUES[b"240"], None, VALUES[b"261"]]
             cold = len(loads)
