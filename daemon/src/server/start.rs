@@ -8,6 +8,7 @@ use corering_cluster::groups::share;
 use corering_cluster::node_dir::NodeDir;
 use corering_cluster::{chaos, join};
 use corering_engine::Engine;
+use corering_engine::runtime::host::{DESCRIPTORS_AMPLE, descriptors_for_mappings};
 use corering_exec::config::Settings;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
@@ -22,8 +23,6 @@ use crate::logging::LevelHandle;
 
 /// File descriptors besides those of clients: logs, tables, io_uring instances and listeners.
 const OWN_DESCRIPTORS: u64 = 512;
-/// See `spare_descriptor` in `engine/runtime/src/host/map.rs`.
-const AMPLE_DESCRIPTORS: u64 = 1 << 16;
 
 /// Validates the settings as far as possible without opening the database or any socket.
 pub fn check(settings: &Settings) -> Result<(), Failure> {
@@ -122,8 +121,8 @@ pub fn announce(program: &ProcessState, addresses: &str, description: &str) -> R
 fn fit_maxclients(wanted: u32) -> u32 {
     let needed = u64::from(wanted) + OWN_DESCRIPTORS;
     // Under a high limit, tables may keep a quarter of the descriptors for their reads.
-    let usable = |limit: u64| if limit < AMPLE_DESCRIPTORS { limit } else { limit - limit / 4 };
-    match rlimit::increase_nofile_limit((2 * needed).max(2 * AMPLE_DESCRIPTORS)).map(usable) {
+    let usable = |limit: u64| if limit < DESCRIPTORS_AMPLE { limit } else { limit - descriptors_for_mappings(limit) };
+    match rlimit::increase_nofile_limit((2 * needed).max(2 * DESCRIPTORS_AMPLE)).map(usable) {
         Ok(limit) if limit < needed => {
             let allowed = u32::try_from(limit.saturating_sub(OWN_DESCRIPTORS)).unwrap_or(wanted).max(1);
             tracing::warn!(

@@ -1,7 +1,7 @@
 //! Reads of mapped files that suspend a task instead of blocking its thread.
 //!
 //! A read with [`OnMiss::Fail`] stops at the first bytes that are not in memory, and names them in
-//! its error. The task loads them into the page cache, and repeats the read.
+//! its error. The task loads them into memory, and repeats the read.
 //!
 //! Guards: a read ends, even if pages are evicted as fast as they are loaded.
 
@@ -12,10 +12,13 @@ use std::{fmt, io};
 
 use corering_base::error::{Error, Result};
 
-use crate::{AlignedBuf, Executor, IoBuf, IoOp, LocalFuture, Mapping, off_core};
+use crate::{AlignedBuf, DirectRead, Executor, IoBuf, IoOp, LocalFuture, Mapping, off_core};
 
 /// A read is suspended at most this often. Its next attempt waits for the disk.
 pub const LOADS_MAX: usize = 64;
+/// A lookup needs at most an index and a block of keys, and the same for a large value, unless a
+/// Bloom filter errs.
+const LOAD_ROUNDS: usize = 6;
 /// Bytes per request for a long range.
 const CHUNK_LEN: usize = 1 << 20;
 const BYTES_IN_FLIGHT: usize = 4 * CHUNK_LEN;
@@ -42,6 +45,8 @@ pub struct ColdRange {
     path: Arc<Path>,
     map: Mapping,
     range: Range<usize>,
+    /// The reader copies the bytes, so they need not be in the mapping.
+    is_copied: bool,
     /// Keeps the file from being truncated.
     owner: Arc<dyn Send + Sync>,
 }
@@ -49,8 +54,22 @@ pub struct ColdRange {
 impl ColdRange {
     /// The error of a read that needs this range of the file at `path`.
     pub fn error(path: &Path, map: &Mapping, range: Range<usize>, owner: Arc<dyn Send + Sync>) -> Error {
-        let (at, cold) = (range.start as u64, ColdRange { path: path.into(), map: Arc::clone(map), range, owner });
-        Error::io_at("read", path, at, io::Error::new(io::ErrorKind::WouldBlock, cold))
+        ColdRange { path: path.into(), map: Arc::clone(map), range, is_copied: false, owner }.into_error()
+    }
+
+    /// The same for a miss of [`Mapped::try_read`](crate::Mapped::try_read).
+    pub fn error_of_copy(path: &Path, map: &Mapping, range: Range<usize>, owner: Arc<dyn Send + Sync>) -> Error {
+        ColdRange { path: path.into(), map: Arc::clone(map), range, is_copied: true, owner }.into_error()
+    }
+
+    fn into_error(self) -> Error {
+        let (path, at) = (self.path.to_path_buf(), self.range.start as u64);
+        Error::io_at("read", path, at, io::Error::new(io::ErrorKind::WouldBlock, self))
+    }
+
+    /// The range at which this read stopped, if it did.
+    pub fn missed_by<T>(read: Result<T>) -> Option<ColdRange> {
+        ColdRange::of(&read.err()?).cloned()
     }
 
     /// The range at which a read with [`OnMiss::Fail`] stopped. `None` for any other error.
@@ -59,10 +78,25 @@ impl ColdRange {
         source.get_ref()?.downcast_ref()
     }
 
-    /// Loads the range into the page cache. The read starts before the first poll, so that several
-    /// loads overlap.
+    /// Loads the range into memory. The read starts before the first poll, so that several loads
+    /// overlap.
     pub fn load<'a>(&self, executor: &'a dyn Executor) -> LocalFuture<'a, Result<()>> {
-        let ColdRange { path, map, range, owner } = self.clone();
+        let planned = self.is_copied.then(|| self.map.plan_direct_read(self.range.clone())).flatten();
+        let Some(DirectRead { file, at, buf }) = planned else { return self.load_into_cache(executor) };
+        let (reading, cold) = (executor.io(file, IoOp::Read { offset: at as u64, buf }), self.clone());
+        Box::pin(async move {
+            let done = reading.await;
+            if !done.result.is_ok_and(|len| at + len >= cold.range.end) {
+                // Not every file system has direct I/O. A failing disk fails this read, too.
+                return cold.load_into_cache(executor).await;
+            }
+            cold.map.keep_read(cold.range.clone(), at, done.buf.expect("a read returns its buffer").into_heap());
+            Ok(())
+        })
+    }
+
+    fn load_into_cache<'a>(&self, executor: &'a dyn Executor) -> LocalFuture<'a, Result<()>> {
+        let ColdRange { path, map, range, owner, .. } = self.clone();
         let Some(file) = map.file().cloned() else {
             map.begin_fetch(range.clone());
             let at = range.start as u64;
@@ -82,6 +116,7 @@ impl ColdRange {
                 done.result.map_err(|error| Error::io_at("read", file.path(), at as u64, error))?;
                 at += CHUNK_LEN;
                 if at >= range.end {
+                    map.note_loaded(range.clone());
                     return Ok(());
                 }
                 reading = read(&file, at, done.buf.expect("a read returns its buffer").into_heap());
@@ -104,6 +139,19 @@ impl ColdRange {
             }
         }
         Ok(())
+    }
+
+    /// Loads what `missing` returns until that is nothing, or for a few rounds. Returns whether anything
+    /// was missing.
+    pub async fn load_missing(executor: &dyn Executor, mut missing: impl FnMut() -> Vec<ColdRange>) -> Result<bool> {
+        for round in 0..LOAD_ROUNDS {
+            let ranges = missing();
+            if ranges.is_empty() {
+                return Ok(round > 0);
+            }
+            ColdRange::load_all(&ranges, executor).await?;
+        }
+        Ok(true)
     }
 }
 

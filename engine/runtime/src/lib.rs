@@ -236,6 +236,15 @@ pub trait Mapped: Deref<Target = [u8]> + Send + Sync {
     fn file(&self) -> Option<&Arc<dyn File>> {
         None
     }
+    /// Reports a miss of [`Mapped::try_read`]. Returns a read past the page cache, if the range should
+    /// not enter it. Its result is passed to [`Mapped::keep_read`].
+    fn plan_direct_read(&self, _range: Range<usize>) -> Option<DirectRead<'_>> {
+        None
+    }
+    /// Keeps bytes that were read from position `at`, for the next reads of exactly this range.
+    fn keep_read(&self, _range: Range<usize>, _at: usize, _bytes: AlignedBuf) {}
+    /// Reports that the range was loaded by a read of [`Mapped::file`].
+    fn note_loaded(&self, _range: Range<usize>) {}
     /// Former name of [`Mapped::load_blocking`], without its error.
     #[doc(hidden)]
     fn fetch(&self, range: Range<usize>) {
@@ -261,6 +270,13 @@ pub trait Mapped: Deref<Target = [u8]> + Send + Sync {
     fn is_short_of_memory(&self) -> bool {
         false
     }
+}
+
+/// See [`Mapped::plan_direct_read`].
+pub struct DirectRead<'a> {
+    pub file: &'a Arc<dyn File>,
+    pub at: usize,
+    pub buf: IoBuf,
 }
 
 /// In-memory bytes.

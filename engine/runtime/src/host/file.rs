@@ -8,7 +8,7 @@ use std::any::Any;
 use std::fs::File as StdFile;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -29,6 +29,8 @@ pub struct HostFile {
     direct: bool,
     memory_pressure: Arc<MemoryPressure>,
     map_tag: MapTag,
+    /// The file is a temporary copy that stands for the one at `path`.
+    is_stand_in: bool,
 }
 
 impl HostFile {
@@ -39,7 +41,12 @@ impl HostFile {
         memory_pressure: &Arc<MemoryPressure>,
         map_tag: MapTag,
     ) -> HostFile {
-        HostFile { file, path, direct, memory_pressure: Arc::clone(memory_pressure), map_tag }
+        HostFile { file, path, direct, memory_pressure: Arc::clone(memory_pressure), map_tag, is_stand_in: false }
+    }
+
+    /// Makes the file report the identity of the original at its path.
+    pub fn standing_in(self, is_stand_in: bool) -> HostFile {
+        HostFile { is_stand_in, ..self }
     }
 
     pub fn fd(&self) -> RawFd {
@@ -48,6 +55,20 @@ impl HostFile {
 
     pub fn is_direct(&self) -> bool {
         self.direct
+    }
+
+    /// The same file, even if it was removed, for a mapping's direct reads.
+    pub(super) fn reopen_direct(&self) -> Option<HostFile> {
+        let path = format!("/proc/self/fd/{}", self.fd());
+        let file = map::keep_within_share(StdFile::options().read(true).custom_flags(libc::O_DIRECT).open(path))?;
+        Some(HostFile::new(file, self.path.clone(), true, &self.memory_pressure, self.map_tag))
+    }
+
+    /// The unit of direct reads. Before Linux 6.1 only [`BLOCK`] is known to work.
+    pub(super) fn direct_alignment(&self) -> usize {
+        let found =
+            sys::statx_fields(&self.file, StatxFlags::DIOALIGN).map(|found| found.stx_dio_offset_align as usize);
+        found.filter(|alignment| (1..BLOCK).contains(alignment)).unwrap_or(BLOCK)
     }
 
     /// Returns the length and link count without querying timestamps. After a timestamp query such
@@ -196,7 +217,7 @@ impl File for HostFile {
 
     fn map(&self) -> io::Result<Mapping> {
         self.map_tag.mark(&self.file);
-        let kept = map::spare_descriptor(&self.file).filter(|_| !self.direct);
+        let kept = map::keep_within_share(self.file.try_clone()).filter(|_| !self.direct);
         let kept = kept.map(|file| HostFile::new(file, self.path.clone(), false, &self.memory_pressure, self.map_tag));
         Ok(Arc::new(map::map_file(&self.file, kept, &self.memory_pressure)?))
     }
@@ -206,7 +227,9 @@ impl File for HostFile {
     }
 
     fn identity(&self) -> u64 {
-        sys::birth_time(&self.file).map_or(0, |birth| xxhash_rust::xxh3::xxh3_64(&birth).max(1))
+        let original = self.is_stand_in.then(|| StdFile::open(&self.path).ok()).flatten();
+        sys::birth_time(original.as_ref().unwrap_or(&self.file))
+            .map_or(0, |birth| xxhash_rust::xxh3::xxh3_64(&birth).max(1))
     }
 
     fn link_count(&self) -> u64 {

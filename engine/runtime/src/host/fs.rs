@@ -251,7 +251,8 @@ impl Fs for HostFs {
         }
         // Do not pass O_DIRECT to `open`: if it is rejected, the new file has already been created.
         let direct = want_direct && self.make_direct(&file, path)?;
-        Ok(Arc::new(HostFile::new(file, self.display_path.join(path), direct, &self.memory_pressure, self.map_tag)))
+        let file = HostFile::new(file, self.display_path.join(path), direct, &self.memory_pressure, self.map_tag);
+        Ok(Arc::new(file.standing_in(self.scratch.is_some())))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

@@ -3,7 +3,8 @@
 //! Guards: a page fault reads only its own page from disk. A read that misses is a single request.
 //! It includes the surrounding window while memory allows, so a database that fits is soon cached.
 //! After an eviction is observed, or if the files exceed the memory, it covers only the requested
-//! range. Mappings keep their files open only within a share of the process's descriptors.
+//! range. If both hold, a read that suspends its task may bypass the page cache (`direct_reads.rs`).
+//! Mappings keep their files open only within a share of the process's descriptors.
 
 #![allow(unsafe_code)]
 
@@ -11,14 +12,15 @@ use std::fs::File;
 use std::io;
 use std::ops::{Deref, Range};
 use std::os::fd::AsRawFd;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use memmap2::{Advice, Mmap};
 
+use super::direct_reads::{DIRECT_LEN_MAX, DirectReads, Extent};
 use super::file::HostFile;
 use super::sys;
-use crate::{BLOCK, File as _, Mapped, short_read_error};
+use crate::{AlignedBuf, BLOCK, DirectRead, File as _, IoBuf, Mapped, OnMiss, short_read_error};
 
 /// The read-around window: one block per bit of a word. Twice and half this size were both slower
 /// where fresh memory is expensive.
@@ -28,7 +30,7 @@ const PRESSURE_FETCHES: u32 = 1 << 16;
 /// Mappings leave all but this fraction of the descriptors to the rest of the process.
 const DESCRIPTORS_DIVISOR: u64 = 4;
 /// Under a limit below the first number, they take at most the second.
-const DESCRIPTORS_AMPLE: u64 = 1 << 16;
+pub const DESCRIPTORS_AMPLE: u64 = 1 << 16;
 const DESCRIPTORS_FEW: u64 = 256;
 
 /// An estimate of page cache pressure.
@@ -40,6 +42,8 @@ pub struct MemoryPressure {
     mapped_bytes: AtomicU64,
     /// The memory of the machine or cgroup. Zero until it is needed.
     memory: AtomicU64,
+    mappings_created: AtomicU64,
+    direct_reads: OnceLock<DirectReads>,
 }
 
 impl MemoryPressure {
@@ -63,6 +67,11 @@ impl MemoryPressure {
         self.mapped_bytes.load(Ordering::Relaxed) <= self.memory.load(Ordering::Relaxed)
     }
 
+    /// Whether the page cache is full, and will stay so.
+    fn is_lasting(&self) -> bool {
+        self.is_active() && !self.files_fit()
+    }
+
     /// Concurrent updates may be lost.
     fn record_fetch(&self) {
         let left = self.fetches_left.load(Ordering::Relaxed);
@@ -78,6 +87,10 @@ pub struct MappedFile {
     map: Option<Mmap>,
     /// The same file twice, as a descriptor and for an executor.
     file: Option<(Arc<HostFile>, Arc<dyn crate::File>)>,
+    /// The same file for direct I/O, from its first use on, and the alignment of its reads.
+    direct_file: OnceLock<Option<(Arc<dyn crate::File>, usize)>>,
+    /// Unique within `memory_pressure`.
+    number: u64,
     /// The process that opened `file`.
     pid: u32,
     /// One bit for each block that was fetched.
@@ -119,9 +132,36 @@ impl MappedFile {
         Some(u32::MAX)
     }
 
-    /// Fills `buf` if all of it is in the page cache.
-    fn read_resident(&self, map: &Mmap, range: &Range<usize>, buf: &mut [u8]) -> io::Result<bool> {
+    fn extent(&self, range: &Range<usize>) -> Extent {
+        Extent { mapping: self.number, range: range.clone() }
+    }
+
+    fn may_bypass_cache(&self, range: &Range<usize>) -> bool {
+        range.len() <= DIRECT_LEN_MAX && self.memory_pressure.is_lasting()
+    }
+
+    /// Whether the range was fetched into the page cache, and is still there.
+    fn is_still_fetched(&self, map: &Mmap, range: &Range<usize>) -> bool {
+        self.was_fetched(range) && sys::is_resident(&map[range.clone()])
+    }
+
+    fn was_fetched(&self, range: &Range<usize>) -> bool {
+        let (window, bit) = window_and_bit(range);
+        self.fetched[window].load(Ordering::Relaxed) & bit != 0
+    }
+
+    /// Fills `buf` if all of it is in memory.
+    fn read_resident(&self, map: &Mmap, range: &Range<usize>, buf: &mut [u8], on_miss: OnMiss) -> io::Result<bool> {
         self.memory_pressure.record_fetch();
+        if let Some(direct) = self.memory_pressure.direct_reads.get().filter(|_| self.memory_pressure.is_active())
+            && direct.copy(&self.extent(range), buf)
+        {
+            return Ok(true);
+        }
+        if on_miss == OnMiss::Fail && self.may_bypass_cache(range) && !self.is_still_fetched(map, range) {
+            // The attempt below would start a read into the page cache.
+            return Ok(false);
+        }
         let attempt = self.descriptor().map(|file| sys::read_without_waiting(file, range.start as u64, buf));
         match attempt {
             Some(Ok(len)) if len == buf.len() => {}
@@ -154,8 +194,7 @@ impl MappedFile {
 
     /// The range is not resident. If it was before, memory is short.
     fn note_absent(&self, range: &Range<usize>) {
-        let (window, bit) = window_and_bit(range);
-        if self.fetched[window].load(Ordering::Relaxed) & bit != 0 {
+        if self.was_fetched(range) {
             self.memory_pressure.record_eviction();
         }
     }
@@ -179,7 +218,7 @@ impl Mapped for MappedFile {
     fn read(&self, at: usize, buf: &mut [u8]) -> io::Result<()> {
         let range = at..at + buf.len();
         let map = self.map_containing(&range).ok_or_else(|| short_read_error(0, buf.len()))?;
-        if self.read_resident(map, &range, buf)? {
+        if self.read_resident(map, &range, buf, OnMiss::Wait)? {
             return Ok(());
         }
         let blocks = self.read_around(map, &range);
@@ -193,7 +232,7 @@ impl Mapped for MappedFile {
     fn try_read(&self, at: usize, buf: &mut [u8]) -> io::Result<bool> {
         let range = at..at + buf.len();
         let map = self.map_containing(&range).ok_or_else(|| short_read_error(0, buf.len()))?;
-        let is_read = self.read_resident(map, &range, buf)?;
+        let is_read = self.read_resident(map, &range, buf, OnMiss::Fail)?;
         if !is_read {
             self.read_around(map, &range);
         }
@@ -206,6 +245,29 @@ impl Mapped for MappedFile {
 
     fn file(&self) -> Option<&Arc<dyn crate::File>> {
         self.file.as_ref().map(|(_, file)| file)
+    }
+
+    fn plan_direct_read(&self, range: Range<usize>) -> Option<DirectRead<'_>> {
+        let (file, pressure) = (self.descriptor().filter(|_| self.may_bypass_cache(&range))?, &self.memory_pressure);
+        let reads = pressure.direct_reads.get_or_init(|| DirectReads::new(pressure.memory.load(Ordering::Relaxed)));
+        let open = || Some((Arc::new(file.reopen_direct()?) as _, file.direct_alignment()));
+        let (file, alignment) = self.direct_file.get_or_init(open).as_ref()?;
+        if reads.record_miss(&self.extent(&range)) {
+            return None;
+        }
+        let at = range.start - range.start % alignment;
+        let len = (range.end - at).next_multiple_of(*alignment);
+        Some(DirectRead { file, at, buf: IoBuf::heap(reads.buffer_for(&self.extent(&range), len), len) })
+    }
+
+    fn note_loaded(&self, range: Range<usize>) {
+        self.mark_fetched(&range, window_and_bit(&range).1);
+    }
+
+    fn keep_read(&self, range: Range<usize>, at: usize, buf: AlignedBuf) {
+        if let Some(reads) = self.memory_pressure.direct_reads.get() {
+            reads.keep(self.extent(&range), at, buf);
+        }
     }
 
     fn fetch_sampled(&self, range: Range<usize>) {
@@ -274,21 +336,33 @@ fn advise_will_need(map: &Mmap, range: Range<usize>) {
     let _ = map.advise_range(Advice::WillNeed, range.start, range.len());
 }
 
-/// Another descriptor of the file, unless the process has used its share for mappings. The kernel
+/// How many of the process's `limit` of descriptors mappings may keep open.
+pub fn descriptors_for_mappings(limit: u64) -> u64 {
+    (limit / DESCRIPTORS_DIVISOR).min(if limit < DESCRIPTORS_AMPLE { DESCRIPTORS_FEW } else { u64::MAX })
+}
+
+/// A newly opened file, unless the process has used its share of descriptors for mappings. The kernel
 /// returns the lowest free number, which therefore measures the use.
-pub fn spare_descriptor(file: &File) -> Option<File> {
+pub fn keep_within_share(opened: io::Result<File>) -> Option<File> {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
-    let share = (limit / DESCRIPTORS_DIVISOR).min(if limit < DESCRIPTORS_AMPLE { DESCRIPTORS_FEW } else { u64::MAX });
-    file.try_clone().ok().filter(|copy| u64::from(copy.as_raw_fd().unsigned_abs()) < share)
+    opened.ok().filter(|file| u64::from(file.as_raw_fd().unsigned_abs()) < descriptors_for_mappings(limit))
 }
 
 /// Maps a file. `kept` is the same file, which then serves the reads that may miss.
 pub fn map_file(file: &File, kept: Option<HostFile>, memory_pressure: &Arc<MemoryPressure>) -> io::Result<MappedFile> {
     let len = usize::try_from(file.metadata()?.len()).map_err(|_| io::Error::from_raw_os_error(libc::EFBIG))?;
-    let fetched = (0..len.div_ceil(WINDOW_BYTES)).map(|_| AtomicU32::new(0)).collect();
-    let (memory_pressure, pid) = (Arc::clone(memory_pressure), std::process::id());
+    let mut mapped = MappedFile {
+        map: None,
+        file: None,
+        direct_file: OnceLock::new(),
+        number: memory_pressure.mappings_created.fetch_add(1, Ordering::Relaxed),
+        pid: std::process::id(),
+        fetched: (0..len.div_ceil(WINDOW_BYTES)).map(|_| AtomicU32::new(0)).collect(),
+        ahead: Default::default(),
+        memory_pressure: Arc::clone(memory_pressure),
+    };
     if len == 0 {
-        return Ok(MappedFile { map: None, file: None, pid, fetched, ahead: Default::default(), memory_pressure });
+        return Ok(mapped);
     }
     // SAFETY: mapped files are written once and never modified while the directory is locked. The
     // table manager truncates one only after its mapping has no readers left. Anyone else who can
@@ -298,8 +372,9 @@ pub fn map_file(file: &File, kept: Option<HostFile>, memory_pressure: &Arc<Memor
     let _ = map.advise(Advice::Random);
     let _ = sys::disable_readahead(file);
     memory_pressure.mapped_bytes.fetch_add(len as u64, Ordering::Relaxed);
-    let file = kept.map(Arc::new).map(|file| (Arc::clone(&file), file as Arc<dyn crate::File>));
-    Ok(MappedFile { map: Some(map), file, pid, fetched, ahead: Default::default(), memory_pressure })
+    mapped.file = kept.map(Arc::new).map(|file| (Arc::clone(&file), file as Arc<dyn crate::File>));
+    mapped.map = Some(map);
+    Ok(mapped)
 }
 
 #[cfg(test)]
@@ -339,6 +414,38 @@ mod tests {
                 return;
             }
             check_reads(&mapped, &file);
+        }
+    }
+
+    #[test]
+    fn beyond_the_memory_a_block_enters_the_page_cache_at_its_second_miss() {
+        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+        let (path, bytes) =
+            (dir.path().join("f"), Vec::from_iter((0..8 * WINDOW_BYTES - 7).map(|at| (at % 251) as u8)));
+        std::fs::write(&path, &bytes).unwrap();
+        let file = File::open(&path).unwrap();
+        file.sync_all().unwrap();
+        let pressure = Arc::new(MemoryPressure { memory: AtomicU64::new(1 << 19), ..Default::default() });
+        let kept = HostFile::new(file.try_clone().unwrap(), path.clone(), false, &pressure, MapTag::random().unwrap());
+        let mapped = Arc::new(map_file(&file, Some(kept), &pressure).unwrap());
+        if !evict(&mapped, &file) {
+            return eprintln!("cannot evict pages on this file system: {}", path.display());
+        }
+        pressure.record_eviction();
+        let load = |range: &Range<usize>| {
+            let miss = crate::ColdRange::error_of_copy(&path, &(mapped.clone() as _), range.clone(), Arc::new(()));
+            let executor = crate::InlineExecutor;
+            futures_lite::future::block_on(crate::ColdRange::of(&miss).unwrap().load(&executor)).unwrap();
+        };
+        let ranges = [4_000..7_000, bytes.len() - 100..bytes.len()];
+        for range in &ranges {
+            let mut buf = vec![0; range.len()];
+            assert!(!mapped.try_read(range.start, &mut buf).unwrap());
+            load(range);
+            assert!(mapped.try_read(range.start, &mut buf).unwrap() && buf == bytes[range.clone()]);
+            assert!(!mapped.is_resident(range.clone()));
+            load(range);
+            assert!(mapped.is_resident(range.clone()) && mapped.was_fetched(range));
         }
     }
 

@@ -4,6 +4,7 @@
 //! Leaves to `glommio/` and `uring/`: everything that runs inside a shard thread.
 
 mod clock;
+mod direct_reads;
 mod file;
 mod fs;
 mod in_use;
@@ -24,6 +25,7 @@ use std::sync::Arc;
 pub use crate::glommio::{BlockingJobs, SharedThread};
 pub use clock::SystemClock;
 pub use in_use::InUse;
+pub use map::{DESCRIPTORS_AMPLE, descriptors_for_mappings};
 pub use shard_pool::ShardPool;
 pub use sys::{allowed_processors, set_realtime_priority, set_thread_affinity};
 
