@@ -3422,6 +3422,7 @@ corering_status corering_open(uint32_t abi_version,
  * return CLOSED from now on, and must still be freed. Calls in progress on other threads finish
  * first, with their result or with CLOSED. In a forked child, closing an inherited handle does not
  * affect the parent. Closing a connected or shared database does not sync another process's engine.
+ * Otherwise the operations that its queues have accepted are executed first.
  *
  * Owns: the handle becomes invalid.
  * Writes: nothing.
@@ -4284,8 +4285,8 @@ corering_status corering_queue_fd(struct corering_queue *queue,
                                   int32_t *fd);
 
 /**
- * Submits operations without waiting for them. Operations on the same shard take effect in the
- * order in which one thread submits them, and a get sees the writes submitted before it. `options`
+ * Submits operations without waiting for them. Operations and batches on the same shard take effect
+ * in the order in which one thread submits them, and a get sees the writes submitted before it. `options`
  * may be null; its durability, session and guards apply, and every operation depends on the
  * guards. Keyspace and expiry are set per operation, and are rejected in `options` if no operation
  * has them. An invalid operation is accepted and fails in its completion. Completions arrive in

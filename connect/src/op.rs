@@ -1,7 +1,7 @@
 //! Operations on one key, as data.
 
 use crate::engine::{
-    CommitTs, Condition, Error, Expiry, Keyspace, Kind, Refused, SessionId, Tx, Value, ValueRef, wire_enums,
+    CommitTs, Condition, Error, Expiry, KeyRead, Keyspace, Kind, Refused, SessionId, Tx, Value, ValueRef, wire_enums,
     wire_structs,
 };
 
@@ -68,6 +68,16 @@ impl Op {
         matches!(self.action, Action::Get)
     }
 
+    /// What the operation reads while its shard is locked.
+    #[inline]
+    pub fn key_read(&self) -> Option<KeyRead<'_>> {
+        match self.action {
+            Action::Put { .. } | Action::PutSequential { .. } | Action::Sync => None,
+            Action::Delete => Some(KeyRead::without_value(self.keyspace, &self.key)),
+            _ => Some(KeyRead::with_value(self.keyspace, &self.key)),
+        }
+    }
+
     /// The bytes that the operation adds to a log record.
     pub fn bytes(&self) -> usize {
         let value = match &self.action {
@@ -89,7 +99,7 @@ impl Op {
                 Ok(Applied::Put)
             }
             Action::Delete => {
-                let existed = tx.stored(keyspace, key)?.is_some();
+                let existed = tx.has(keyspace, key)?;
                 if existed {
                     tx.delete(keyspace, key)?;
                 } else {

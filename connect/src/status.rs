@@ -328,11 +328,7 @@ impl From<&Error> for corering_status {
             Error::Incompatible { .. } => CORERING_ERROR_INCOMPATIBLE,
             Error::Unsupported { .. } => CORERING_ERROR_UNSUPPORTED,
             Error::Io { .. } if crate::engine::ColdRange::of(error).is_some() => CORERING_ERROR_BUSY,
-            Error::Io { source, .. }
-                if source.kind() == std::io::ErrorKind::StorageFull && source.raw_os_error().is_none() =>
-            {
-                CORERING_ERROR_NO_SPACE
-            }
+            Error::Io { .. } if error.is_refused_for_space() => CORERING_ERROR_NO_SPACE,
             Error::Io { .. } => CORERING_ERROR_IO,
             Error::Lock(refusal) => refusal.into(),
             Error::Tx(refusal) => refusal.into(),

@@ -90,8 +90,9 @@ pub use watch::{
 pub use write_batch::WriteBatch;
 #[doc(hidden)]
 pub use {
-    client::Reads,
+    client::{KeyRead, LoadQueue, Reads, Unplaced},
     corering_runtime::{ColdRange, OnMiss, read_without_blocking},
+    shard::probing::Probing,
 };
 
 #[cfg(doctest)]

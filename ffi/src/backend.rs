@@ -35,11 +35,21 @@ pub(crate) use map_either;
 
 /// A call in flight.
 pub(crate) trait InFlight<T> {
+    /// See [`Pending::has_place`].
+    fn has_place(&self) -> bool {
+        true
+    }
+
     /// The caller must kick the backend afterwards.
     fn when_ready(self, deliver: impl FnOnce(Result<T, Failure>, &mut Wakes) + Send + 'static);
 }
 
 impl<T> InFlight<T> for Pending<T> {
+    #[inline]
+    fn has_place(&self) -> bool {
+        Pending::has_place(self)
+    }
+
     #[inline]
     fn when_ready(self, deliver: impl FnOnce(Result<T, Failure>, &mut Wakes) + Send + 'static) {
         self.on_ready_unhurried(move |result, wakes| deliver(result.map_err(Failure::from), wakes));
@@ -53,6 +63,10 @@ impl<T: 'static> InFlight<T> for Call<T> {
 }
 
 impl<T: 'static> InFlight<T> for Started<T> {
+    fn has_place(&self) -> bool {
+        either!(self, |call| InFlight::has_place(call))
+    }
+
     fn when_ready(self, deliver: impl FnOnce(Result<T, Failure>, &mut Wakes) + Send + 'static) {
         either!(self, |call| call.when_ready(deliver));
     }

@@ -17,7 +17,7 @@ use crate::engine::{
     Update, WriteBatch, WriteOptions,
 };
 use crate::failure::Failure;
-use crate::fork::writing;
+use crate::fork::serving;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
 use crate::options::{self, corering_write_options};
@@ -131,14 +131,17 @@ impl Batch {
     }
 
     pub(crate) fn commit_with_results(&self, write: WriteParams) -> Started<Committed> {
-        let WriteParams { guards, options, .. } = write;
         match (self.db.client(), &self.encoded) {
-            (Local(client), _) => {
-                Local(client.write_batch_full(self.writes.clone(), self.summary.sessions.clone(), guards, options))
-            }
-            (Remote(remote), Some(encoded)) => Remote(remote.write_batch(encoded, guards, options)),
+            (Local(client), _) => Local(self.commit_later(write)(client)),
+            (Remote(remote), Some(encoded)) => Remote(remote.write_batch(encoded, write.guards, write.options)),
             (Remote(_), None) => unreachable!("a remote batch is encoded"),
         }
+    }
+
+    /// Copies the writes. The result commits them on an embedded database.
+    pub(crate) fn commit_later(&self, write: WriteParams) -> impl FnOnce(&Client) -> Pending<Committed> + Send + use<> {
+        let (writes, sessions) = (self.writes.clone(), self.summary.sessions.clone());
+        move |client| client.write_batch_full(writes, sessions, write.guards, write.options)
     }
 
     /// Checks the commit's options against those of the writes, and raises its durability to the
@@ -191,7 +194,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> Result<MutexGuard<'_, T>, Failure> {
 pub unsafe extern "C" fn corering_batch_new(db: *mut corering_db, batch: *mut *mut corering_batch) -> corering_status {
     guarded!(|c| {
         let out = c.out(batch).required("batch")?;
-        let db = Arc::clone(&*writing(db)?);
+        let db = Arc::clone(&*serving(db)?);
         let new = Batch {
             encoded: matches!(db.backend, Remote(_)).then(Default::default),
             db,
@@ -361,6 +364,7 @@ pub unsafe extern "C" fn corering_batch_commit(
         let batch = using::<Mutex<Batch>, _>(batch)?;
         let batch = lock(&batch)?;
         let write = batch.commit_options(options::write(c, options, &batch.db)?)?;
+        batch.db.follow_queued();
         out.set(match batch.db.client() {
             Local(client) => batch.commit(client, write).wait()?.0,
             Remote(_) => batch.commit_with_results(write).wait()?.version.0,

@@ -3,17 +3,19 @@
 #![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::{OsStr, c_char, c_void};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use corering_connect::Connection;
 use corering_connect::signals::without_signals;
 
 use crate::backend::Backend::{Local, Remote};
 use crate::backend::{Backend, either};
-use crate::engine::{AskId, Client, Engine, Error, Messages, Options};
+use crate::engine::{AskId, Client, Engine, Error, LoadQueue, Messages, Options};
 use crate::failure::{Failure, HandleFault};
 use crate::fork::{self, reading, writing};
 use crate::guard::guarded;
@@ -35,6 +37,8 @@ pub(crate) struct Db {
     closed: AtomicBool,
     /// The next id for a lock request made through a queue.
     next_request_id: AtomicU64,
+    /// Operations of its queues that are held back.
+    pub loads: Arc<LoadQueue>,
 }
 
 pub(crate) struct Embedded {
@@ -44,9 +48,20 @@ pub(crate) struct Embedded {
     is_inherited: bool,
 }
 
+/// Identifies the calling thread to a [`LoadQueue`].
+pub(crate) fn this_thread() -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(std::thread::current().id())
+}
+
 impl Db {
     fn new(backend: Backend<Embedded, Box<Connection>>, messages: Messages) -> Db {
-        Db { backend, messages, closed: AtomicBool::default(), next_request_id: AtomicU64::default() }
+        Db {
+            backend,
+            messages,
+            closed: AtomicBool::default(),
+            next_request_id: AtomicU64::default(),
+            loads: Arc::default(),
+        }
     }
 
     fn open(path: &Path, options: Options) -> Result<Db, Failure> {
@@ -96,13 +111,39 @@ impl Db {
         self.closed.store(true, Ordering::Release);
         self.messages.close();
         if !matches!(self.backend, Local(Embedded { is_inherited: true, .. })) {
+            self.finish_queued();
             either!(self.engine(), |engine| engine.close()?);
         }
         Ok(())
     }
 
+    /// Lets the shards execute what queues have accepted, which a closing shard would refuse.
+    fn finish_queued(&self) {
+        let Local(client) = self.client() else { return };
+        // Each operation reports its own outcome, and the close that of the shards.
+        let _ = self.loads.started(None).wait();
+        while let Err(Error::Busy { .. }) = client.fence().wait() {
+            client.clock().pause(Duration::from_millis(1));
+        }
+    }
+
     pub(crate) fn check_open(&self) -> Result<(), Failure> {
         if self.closed.load(Ordering::Acquire) { Err(Error::Closed.into()) } else { Ok(()) }
+    }
+
+    /// Waits until the operations that this thread has submitted to queues have reached their
+    /// shards, so that its next call follows them.
+    #[inline(always)]
+    pub(crate) fn follow_queued(&self) {
+        if !self.loads.is_empty() {
+            self.wait_for_loads();
+        }
+    }
+
+    #[cold]
+    fn wait_for_loads(&self) {
+        // Each of them reports its own outcome.
+        let _ = self.loads.started(Some(this_thread())).wait();
     }
 
     /// Returns a unique id for a lock request.
@@ -161,6 +202,7 @@ pub unsafe extern "C" fn corering_open(
 /// return CLOSED from now on, and must still be freed. Calls in progress on other threads finish
 /// first, with their result or with CLOSED. In a forked child, closing an inherited handle does not
 /// affect the parent. Closing a connected or shared database does not sync another process's engine.
+/// Otherwise the operations that its queues have accepted are executed first.
 ///
 /// Owns: the handle becomes invalid.
 /// Writes: nothing.

@@ -35,9 +35,15 @@ pub(crate) fn adopted(db: *mut corering_db) -> Result<*mut corering_db, Failure>
     Ok(std::ptr::without_provenance_mut(own as usize))
 }
 
-/// Resolves the database handle of any other call.
+/// Resolves the database handle of a call that may write. It follows this thread's queued operations.
 #[inline(always)]
 pub(crate) fn writing(db: *mut corering_db) -> Result<HandleGuard<Arc<Db>>, Failure> {
+    serving(db).inspect(|db| db.follow_queued())
+}
+
+/// Resolves the database handle of any other call.
+#[inline(always)]
+pub(crate) fn serving(db: *mut corering_db) -> Result<HandleGuard<Arc<Db>>, Failure> {
     match using(db) {
         Err(Failure::Handle(HandleFault::Forked)) => writing_inherited(db),
         found => found,

@@ -50,6 +50,7 @@ mod polls;
 mod prepared;
 mod process;
 mod queue;
+mod queue_operations;
 mod range;
 mod range_delete;
 mod raw;

@@ -6,7 +6,7 @@ use std::ffi::c_char;
 
 use crate::db::corering_db;
 use crate::engine::{MESSAGE_LEN_MAX, MESSAGES_MAX, Message, MessageLevel};
-use crate::fork::writing;
+use crate::fork::serving;
 use crate::guard::guarded;
 use crate::raw::c_struct;
 use crate::span;
@@ -86,7 +86,7 @@ pub unsafe extern "C" fn corering_next_message(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(message).required("message")?;
-        let db = writing(db)?;
+        let db = serving(db)?;
         let Some(next) = db.messages.wait(span::timeout(wait_ms)?)? else { return Ok(CORERING_END) };
         out.set(corering_message::of(&next));
         Ok(CORERING_OK)
@@ -105,7 +105,7 @@ pub unsafe extern "C" fn corering_next_message(
 pub unsafe extern "C" fn corering_message_count(db: *mut corering_db, count: *mut usize) -> corering_status {
     guarded!(|c| {
         let out = c.out(count).required("count")?;
-        out.set(writing(db)?.messages.count());
+        out.set(serving(db)?.messages.count());
         Ok(CORERING_OK)
     })
 }
@@ -122,7 +122,7 @@ pub unsafe extern "C" fn corering_message_count(db: *mut corering_db, count: *mu
 pub unsafe extern "C" fn corering_message_fd(db: *mut corering_db, fd: *mut i32) -> corering_status {
     guarded!(|c| {
         let out = c.out(fd).required("fd")?;
-        out.set(writing(db)?.messages.fd()?);
+        out.set(serving(db)?.messages.fd()?);
         Ok(CORERING_OK)
     })
 }

@@ -24,13 +24,15 @@ use corering_connect::{Call, Connection};
 use crate::backend::Backend::{Local, Remote};
 use crate::backend::{InFlight, either};
 use crate::batch::{Batch, corering_batch, lock};
-use crate::db::{Db, corering_db};
+use crate::db::{Db, corering_db, this_thread};
 use crate::engine::queue::Queue as Completions;
 use crate::engine::runtime::Clock;
 use crate::engine::runtime::host::SystemClock;
-use crate::engine::{Acquire, AskId, Awaited, Client, CommitTs, Error, Grant, Pending, PutIf, Wakes, WriteOptions};
+use crate::engine::{
+    Acquire, AskId, Awaited, Client, CommitTs, Committed, Error, Grant, KeyRead, Pending, Probing, Unplaced, Wakes,
+};
 use crate::failure::Failure;
-use crate::fork::writing;
+use crate::fork::serving;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
 use crate::op::{Action, Op, Outcome, corering_op, corering_op_kind, corering_result};
@@ -41,7 +43,7 @@ use crate::service::Request;
 use crate::span;
 use crate::status::corering_status::{self, *};
 use crate::waits::LockWaits;
-use crate::write::{self, WriteParams};
+use crate::write::WriteParams;
 
 /// A completion queue: operations in flight, and completions not yet reaped. Any number of threads
 /// may use it at the same time.
@@ -56,15 +58,15 @@ const WAITS_MAX: u64 = 1 << 20;
 /// One wait in [`QueueState::outstanding`].
 const WAIT: u64 = 1 << 32;
 
-struct Completion {
-    user_data: u64,
-    kind: u32,
-    outcome: Outcome,
+pub(crate) struct Completion {
+    pub user_data: u64,
+    pub kind: u32,
+    pub outcome: Outcome,
 }
 
 /// The part of a queue that is shared with the shards' threads. It outlives the handle while
 /// operations are in flight.
-struct QueueState {
+pub(crate) struct QueueState {
     done: Completions<Completion>,
     /// Operations submitted and not yet reaped: slots in the lower half, waits without a slot in the upper half.
     outstanding: AtomicU64,
@@ -97,6 +99,7 @@ struct Listeners {
 pub(crate) struct Queue {
     db: Arc<Db>,
     shared: Arc<QueueState>,
+    probing: Probing,
 }
 
 impl Drop for Queue {
@@ -160,7 +163,7 @@ impl QueueState {
     }
 
     /// Like [`QueueState::complete`], but pollers are woken once per batch of completions.
-    fn complete_batched(self: &Arc<Self>, done: Completion, wakes: &mut Wakes) {
+    pub(crate) fn complete_batched(self: &Arc<Self>, done: Completion, wakes: &mut Wakes) {
         // The ring is full only if more operations were submitted than slots reserved. The only
         // damage is then one lost completion.
         let pushed = self.done.push(done).is_ok();
@@ -310,6 +313,7 @@ impl Queue {
     /// Counts one more wait.
     fn reserve_wait(&self) -> Result<(), Failure> {
         self.db.check_open()?;
+        self.db.follow_queued();
         if self.shared.update(|open| (open / WAIT < WAITS_MAX).then_some(open + WAIT)) {
             return Ok(());
         }
@@ -396,65 +400,72 @@ impl Queue {
 
     /// Submits one operation whose slot is already reserved.
     fn start(&self, user_data: u64, kind: u32, op: Op, write: &WriteParams) {
-        let options = &write.options;
         let client = match self.db.client() {
             Local(client) => client,
             Remote(remote) => return self.start_remote(remote, user_data, kind, op, write),
         };
-        if write.is_guarded() && !matches!(op.action, Action::Sync) {
-            return self.start_on_shard(client, user_data, kind, op, write);
+        // A get waits for the disk after it has taken its place.
+        let read = op.key_read().filter(|_| !op.is_read() || write.is_guarded());
+        if self.db.loads.admits(client, &self.probing, read) {
+            return self.hold_later_operations(self.shared.start_local(client, user_data, kind, op, write));
         }
-        let Op { keyspace, key, action } = op;
+        let (shared, write, key) = (Arc::clone(&self.shared), write.clone(), op.key.clone());
+        let read = read.map(|KeyRead { keyspace, value_len_max, .. }| KeyRead { keyspace, key: &key, value_len_max });
+        self.start_in_turn(client, read, move |client| shared.start_local(client, user_data, kind, op, &write));
+    }
 
-        let with = |expiry| WriteOptions { expiry, ..*options };
-        let written = |version: CommitTs| Outcome::Written { version: version.0 };
-        match action {
-            Action::Put { value, expiry } => {
-                self.complete_when_ready(user_data, kind, client.put(keyspace, &key, &value, with(expiry)), written);
-            }
-            Action::Delete => {
-                self.complete_when_ready(user_data, kind, client.delete(keyspace, &key, *options), Outcome::Existed);
-            }
-            Action::PutIf { value, expiry, condition } => {
-                let pending = client.put_if(keyspace, &key, &value, condition, with(expiry));
-                self.complete_when_ready(user_data, kind, pending, |outcome| match outcome {
-                    PutIf::Done(version) => Outcome::Written { version: version.0 },
-                    PutIf::Refused { current } => Outcome::Refused { version: current.map_or(0, |version| version.0) },
-                });
-            }
-            Action::Incr { by, expiry } => {
-                self.complete_when_ready(
-                    user_data,
-                    kind,
-                    client.incr(keyspace, &key, by, with(expiry)),
-                    Outcome::Number,
-                );
-            }
-            Action::Append { .. } | Action::DeleteIf { .. } | Action::PutSequential { .. } | Action::Expire { .. } => {
-                self.start_on_shard(client, user_data, kind, Op { keyspace, key, action }, write);
-            }
-            // Runs on the shard, so that it sees the writes submitted before it.
-            Action::Get => {
-                self.complete_when_ready(user_data, kind, client.get_in_order(keyspace, key, *options), Outcome::Value);
-            }
-            Action::Sync => self.complete_when_ready(user_data, kind, client.sync(), |()| Outcome::Done),
+    /// Calls `start` after this thread's earlier operations, once what it reads is in memory.
+    #[cold]
+    fn start_in_turn(
+        &self,
+        client: &Client,
+        read: Option<KeyRead<'_>>,
+        start: impl FnOnce(&Client) -> Unplaced + Send + 'static,
+    ) {
+        if self.db.loads.is_full() {
+            client.kick();
+            self.db.follow_queued();
+        }
+        self.db.loads.push(client, this_thread(), read, start);
+    }
+
+    #[inline]
+    fn hold_later_operations(&self, unplaced: Unplaced) {
+        if let (Some(placed), Local(client)) = (unplaced, self.db.client()) {
+            self.db.loads.hold_until(client, this_thread(), placed);
         }
     }
 
-    /// Submits an operation as a program for its shard, under the guards, if any.
-    fn start_on_shard(&self, client: &Client, user_data: u64, kind: u32, op: Op, write: &WriteParams) {
-        let pending = write::start(client, vec![op], write.guards.clone(), write.options);
-        self.complete_when_ready(user_data, kind, pending, |outcomes| {
-            outcomes.into_iter().next().unwrap_or(Outcome::Done)
+    /// Like [`Queue::submit`] for a batch, but does not block behind operations that are held back.
+    fn submit_batch_in_turn(
+        &self,
+        client: &Client,
+        user_data: u64,
+        batch: &Batch,
+        write: WriteParams,
+    ) -> Result<(), Failure> {
+        self.db.check_open()?;
+        if !self.shared.reserve() {
+            return Err(self.full());
+        }
+        let (shared, commit, has_results) =
+            (Arc::clone(&self.shared), batch.commit_later(write), batch.writes.has_updates());
+        let outcome =
+            move |done: Committed| if has_results { done.into() } else { Outcome::Written { version: done.version.0 } };
+        self.start_in_turn(client, None, move |client| {
+            shared.complete_when_ready(user_data, corering_op_kind::CORERING_OP_BATCH as u32, commit(client), outcome)
         });
+        client.kick();
+        Ok(())
     }
 
     #[inline(never)]
     fn start_remote(&self, remote: &Connection, user_data: u64, kind: u32, op: Op, write: &WriteParams) {
         if matches!(op.action, Action::Sync) {
-            return self.complete_when_ready(user_data, kind, remote.sync(), |()| Outcome::Done);
+            self.shared.complete_when_ready(user_data, kind, remote.sync(), |()| Outcome::Done);
+            return;
         }
-        self.complete_when_ready(
+        self.shared.complete_when_ready(
             user_data,
             kind,
             remote.pipeline(op, write.guards.clone(), write.options),
@@ -474,7 +485,8 @@ impl Queue {
         if !self.shared.reserve() {
             return Err(self.full());
         }
-        self.complete_when_ready(user_data, kind, start(&self.db), to_outcome);
+        self.db.follow_queued();
+        self.hold_later_operations(self.shared.complete_when_ready(user_data, kind, start(&self.db), to_outcome));
         either!(self.db.client(), |client| client.kick());
         Ok(())
     }
@@ -565,21 +577,6 @@ impl Queue {
         &self.db
     }
 
-    /// Pushes a completion when `pending` resolves. The caller must trigger the log flush.
-    fn complete_when_ready<T: Send + 'static>(
-        &self,
-        user_data: u64,
-        kind: u32,
-        pending: impl InFlight<T>,
-        to_outcome: impl FnOnce(T) -> Outcome + Send + 'static,
-    ) {
-        let shared = Arc::clone(&self.shared);
-        pending.when_ready(move |outcome, wakes| {
-            let outcome = outcome.map_or_else(Outcome::Failed, to_outcome);
-            shared.complete_batched(Completion { user_data, kind, outcome }, wakes);
-        });
-    }
-
     fn full(&self) -> Failure {
         Error::Busy { queue: "completion queue", limit: self.shared.capacity.into() }.into()
     }
@@ -602,12 +599,12 @@ pub unsafe extern "C" fn corering_queue_new(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(queue).required("queue")?;
-        let db = Arc::clone(&*writing(db)?);
+        let db = Arc::clone(&*serving(db)?);
         if !(1..=CAPACITY_MAX).contains(&capacity) {
             return Err(Failure::argument(format!("capacity is {capacity}; it must be 1 to {CAPACITY_MAX}")));
         }
         let shared = Arc::new(QueueState::new(capacity)?);
-        out.set(object::publish(Object::Queue(Box::new(Queue { db, shared })))?);
+        out.set(object::publish(Object::Queue(Box::new(Queue { db, shared, probing: Probing::default() })))?);
         Ok(CORERING_OK)
     })
 }
@@ -628,8 +625,8 @@ pub unsafe extern "C" fn corering_queue_fd(queue: *mut corering_queue, fd: *mut 
     })
 }
 
-/// Submits operations without waiting for them. Operations on the same shard take effect in the
-/// order in which one thread submits them, and a get sees the writes submitted before it. `options`
+/// Submits operations without waiting for them. Operations and batches on the same shard take effect
+/// in the order in which one thread submits them, and a get sees the writes submitted before it. `options`
 /// may be null; its durability, session and guards apply, and every operation depends on the
 /// guards. Keyspace and expiry are set per operation, and are rejected in `options` if no operation
 /// has them. An invalid operation is accepted and fails in its completion. Completions arrive in
@@ -731,6 +728,9 @@ pub unsafe extern "C" fn corering_queue_submit_batch(
         }
         let write = batch.commit_options(options::write(c, options, &queue.db)?)?;
         let kind = corering_op_kind::CORERING_OP_BATCH as u32;
+        if let (Local(client), false) = (queue.db.client(), queue.db.loads.is_empty()) {
+            return queue.submit_batch_in_turn(client, user_data, &batch, write).map(|()| CORERING_OK);
+        }
         let (Local(client), false) = (queue.db.client(), batch.writes.has_updates()) else {
             queue.submit(user_data, kind, Outcome::from, |_| batch.commit_with_results(write))?;
             return Ok(CORERING_OK);

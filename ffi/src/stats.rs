@@ -6,7 +6,7 @@ pub use corering_connect::stats::{corering_latency, corering_stats};
 
 use crate::backend::Backend;
 use crate::db::corering_db;
-use crate::fork::writing;
+use crate::fork::serving;
 
 use crate::guard::guarded;
 use crate::raw::c_struct;
@@ -32,7 +32,7 @@ pub unsafe extern "C" fn corering_get_stats(
     stats: *mut corering_stats,
 ) -> corering_status {
     guarded!(|c| {
-        let db = writing(db)?;
+        let db = serving(db)?;
         db.check_open()?;
         let shard = (shard != CORERING_ALL_SHARDS).then_some(shard);
         let counted = match &db.backend {

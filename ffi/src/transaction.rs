@@ -19,7 +19,7 @@ use crate::engine::{
     TransactionOptions, TxNumber, Value,
 };
 use crate::failure::Failure;
-use crate::fork::writing;
+use crate::fork::{serving, writing};
 use crate::guard::guarded;
 use crate::lock::{self as locks, corering_guard};
 use crate::object::{self, HandleKind, Object, using};
@@ -234,6 +234,7 @@ impl Txn {
 
     /// Starts the commit, and returns the function that waits for it.
     fn commit(&self, wanted: Wanted) -> Result<impl FnOnce() -> Result<Committed, Failure> + use<>, Failure> {
+        self.db.follow_queued();
         let started = match self.lock()? {
             Local(mut tx) => Local(((wanted == Wanted::Results).then(|| tx.update_results()), tx.commit())),
             Remote(tx) => Remote(tx.commit()),
@@ -341,7 +342,7 @@ pub unsafe extern "C" fn corering_tx_begin(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(tx).required("tx")?;
-        let db = writing(db)?;
+        let db = serving(db)?;
         db.check_open()?;
         let options = c.options(options, corering_tx_options::NEW)?.to_engine()?;
         out.set(object::publish(Object::Tx(Arc::new(Txn::begin(&db, options, false)?)))?);
@@ -744,7 +745,7 @@ pub unsafe extern "C" fn corering_tx_pause_ns(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(nanoseconds).required("nanoseconds")?;
-        let db = writing(db)?;
+        let db = serving(db)?;
         db.check_open()?;
         let pause = pause(&db, again.checked_sub(1).map(TxNumber), attempt)?;
         out.set(pause.as_nanos() as u64);

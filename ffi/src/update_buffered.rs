@@ -411,6 +411,7 @@ pub unsafe extern "C" fn corering_batch_commit_results(
         let batch = using::<Mutex<Batch>, _>(batch)?;
         let batch = lock(&batch)?;
         let write = batch.commit_options(options::write(c, options, &batch.db)?)?;
+        batch.db.follow_queued();
         if let (Local(client), false) = (batch.db.client(), batch.writes.has_updates()) {
             version.set(batch.commit(client, write).wait()?.0);
             return Ok(CORERING_OK);

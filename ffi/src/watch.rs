@@ -17,7 +17,7 @@ use crate::engine::{
     Change, CommitTs, DeletedRange, Error, Previous, Watch, WatchKeys, WatchOptions, WatchSelection, WatchUpdate, What,
 };
 use crate::failure::Failure;
-use crate::fork::writing;
+use crate::fork::serving;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
 use crate::op::{Outcome, corering_op_kind};
@@ -300,7 +300,7 @@ pub unsafe extern "C" fn corering_watch_new(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(watch).required("watch")?;
-        let db = writing(db)?;
+        let db = serving(db)?;
         let engine_watch = c.options(options, corering_watch_options::NEW)?.open(c, &db)?;
         out.set(object::publish(Object::Watch(Box::new(Watcher::new(&db, engine_watch))))?);
         Ok(CORERING_OK)
@@ -487,7 +487,7 @@ pub unsafe extern "C" fn corering_put_sequential(
     guarded!(|c| {
         let (len_out, version_out) = (c.out(key_len), c.out(version));
         let len_out = len_out.required("key_len")?;
-        let db = writing(db)?;
+        let db = serving(db)?;
         let (prefix, value) = (c.key(prefix, prefix_len)?, c.value(value, value_len)?);
         let key_buffer = c.buffer(key, capacity)?;
         let write = options::write(c, options, &db)?;
@@ -531,7 +531,7 @@ pub unsafe extern "C" fn corering_key_session(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(session_id).required("session_id")?;
-        let db = writing(db)?;
+        let db = serving(db)?;
         let key = c.key(key, key_len)?;
         let read = options::read(c, options, &db)?;
         if read.snapshot.is_some() {

@@ -8,6 +8,7 @@ use crate::op::corering_op_kind::*;
 use crate::op::{Action, Applied, Op, Outcome, corering_op};
 
 /// A call's parsed `corering_write_options`.
+#[derive(Clone)]
 pub(crate) struct WriteParams {
     pub keyspace: Keyspace,
     pub options: WriteOptions,
@@ -91,6 +92,7 @@ impl WriteParams {
 pub(crate) fn start(client: &Client, ops: Vec<Op>, guards: Vec<Guard>, options: WriteOptions) -> Pending<Vec<Outcome>> {
     let key = ops.first().map(|op| op.key.clone()).unwrap_or_default();
     let owner = options.owner();
+    ops.iter().filter_map(Op::key_read).for_each(|read| client.preload(read));
     // An error is the outcome of its own operation, so that the others are not rolled back.
     let all = move |tx: &mut Tx<'_>| Ok(ops.iter().map(|op| op.run(tx, owner)).collect::<Vec<_>>());
     let committed = |results: Vec<Result<Applied, Error>>, commit| {

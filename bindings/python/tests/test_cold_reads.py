@@ -54,3 +54,40 @@ def test_cold_keys_are_read_through_the_queue(tmp_path: Path, monkeypatch: pytes
         else:
             pytest.skip("this file system keeps its files in memory")
         asyncio.run(main(db))
+
+
+def test_queued_updates_of_cold_keys_keep_their_order(tmp_path: Path) -> None:
+    async def main(db: corering.Database) -> None:
+        async with aio.AsyncDatabase(db) as adb:
+            for key in list(VALUES)[:60]:
+                calls = [adb.append(key, b"1"), adb.put(key, b"2"), adb.append(key, b"3"), adb.incr(key)]
+                first, _, second, number = await asyncio.gather(*calls)
+                assert (first, second, number) == (len(VALUES[key]) + 1, 2, 24)
+            assert all(await asyncio.gather(*map(adb.delete, list(VALUES)[60:])))
+
+    with open_cold(tmp_path / "db") as db:
+        asyncio.run(main(db))
+        assert dict(db.items()) == dict.fromkeys(list(VALUES)[:60], b"24")
+
+
+def test_another_handle_of_a_shared_directory_scans_and_updates_cold_keys(tmp_path: Path) -> None:
+    open_cold(tmp_path / "db").close()
+    with corering.open(tmp_path / "db", shared=True), corering.open(tmp_path / "db", shared=True) as db:
+        rows = list(VALUES.items())
+        assert list(db.scan(b"0")) == rows[:100]
+        assert list(db.scan(b"1", reverse=True)) == rows[100:200][::-1]
+        assert [db.append(key, b"!") for key, _ in rows[200:]] == [len(value) + 1 for _, value in rows[200:]]
+
+
+def test_a_blocking_write_follows_the_queued_updates_of_their_thread(tmp_path: Path) -> None:
+    async def main(db: corering.Database) -> None:
+        async with aio.AsyncDatabase(db) as adb:
+            for key in list(VALUES)[:100]:
+                deleted = asyncio.ensure_future(adb.delete(key))
+                await asyncio.sleep(0)
+                await asyncio.sleep(0)
+                db.put(key, b"later")
+                assert await deleted and db.get(key) == b"later"
+
+    with open_cold(tmp_path / "db") as db:
+        asyncio.run(main(db))

@@ -7,6 +7,7 @@
 #![allow(clippy::unit_arg)] // an empty result is encoded like any other
 
 mod access;
+mod cold_keys;
 mod execute;
 mod in_group;
 mod locks;

@@ -1,6 +1,7 @@
 //! Gets, cursors and watches.
 
 use std::cell::RefCell;
+use std::ops::Bound;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use futures_lite::future::or;
 
 use super::HostKind;
 use super::session::{Encoded, RESULT_BYTES_MAX, Session, encoded, too_large};
+use crate::engine::runtime::Executor;
 use crate::engine::wire::Wire;
 use crate::engine::{
     self, Client, Cursor, Entry, Keyspace, Kind, Look, ScanRange, Snapshot, Transaction, TransactionCursor, Value,
@@ -97,6 +99,34 @@ enum Rows {
 }
 
 impl OpenCursor {
+    /// Calls `f` unless the cursor belongs to a transaction.
+    fn if_stored<T>(&self, f: impl FnOnce(&mut Cursor) -> T) -> Option<T> {
+        if let Rows::Stored(cursor) = &mut *self.rows.borrow_mut() { Some(f(cursor)) } else { None }
+    }
+
+    /// Seeks without blocking. Returns false if that is left to [`OpenCursor::step`].
+    async fn rewind(&self, executor: &dyn Executor, from: &Position, is_backward: bool) -> Result<bool> {
+        let from = match from {
+            Position::Edge => Bound::Unbounded,
+            Position::At { key } => Bound::Included(&key[..]),
+            Position::Current | Position::After { .. } => return Ok(false),
+        };
+        let missing = || self.if_stored(|cursor| cursor.cold_ranges_of_rewind(from, is_backward)).unwrap_or_default();
+        ColdRange::load_missing(executor, missing).await?;
+        Ok(self.if_stored(|cursor| cursor.rewind(from, is_backward)).transpose()?.is_some())
+    }
+
+    /// Loads what the next step needs from the disk.
+    async fn load_next(&self, executor: &dyn Executor, is_backward: bool) -> Result<()> {
+        let mut checked = Ok(());
+        let missing = || {
+            let ranges = self.if_stored(|cursor| cursor.cold_ranges_of_step(is_backward)).transpose();
+            ranges.map_err(|error| checked = Err(error)).ok().flatten().unwrap_or_default()
+        };
+        ColdRange::load_missing(executor, missing).await?;
+        Ok(checked?)
+    }
+
     fn step(&self, from: &Position, is_backward: bool) -> Result<Option<Entry>> {
         macro_rules! step {
             ($cursor:ident $(, $tx:expr)?) => {
@@ -157,11 +187,14 @@ impl Session {
         let CursorOptions { range, keys_only, strings_only } = options;
         let rows = if let Source::Transaction { object } = source {
             self.client.in_order().await?;
+            self.client.load_range_start(&*self.executor, &range).await?;
             let tx = self.transaction(object)?;
             let cursor = tx.borrow_mut().cursor(range)?;
             Rows::Transaction(Box::new(if keys_only { cursor.keys_only() } else { cursor }), tx)
         } else {
-            let cursor = self.client.cursor(&*self.snapshot_to_scan(source).await?, range)?;
+            let snapshot = self.snapshot_to_scan(source).await?;
+            self.client.load_range_start(&*self.executor, &range).await?;
+            let cursor = self.client.cursor(&snapshot, range)?;
             Rows::Stored(Box::new(if keys_only { cursor.keys_only() } else { cursor }))
         };
         Ok(OpenCursor { rows: RefCell::new(rows), strings_only })
@@ -175,8 +208,15 @@ impl Session {
         is_backward: bool,
         mut take: impl FnMut(Entry) -> bool,
     ) -> Result<bool> {
-        let mut rows = 0;
-        while let Some(entry) = cursor.step(&from, is_backward)? {
+        let (executor, mut rows) = (&*self.executor, 0);
+        if cursor.rewind(executor, &from, is_backward).await? {
+            from = Position::Current;
+        }
+        loop {
+            if matches!(from, Position::Current) {
+                cursor.load_next(executor, is_backward).await?;
+            }
+            let Some(entry) = cursor.step(&from, is_backward)? else { return Ok(true) };
             if (is_string(entry.value.kind) || !cursor.strings_only) && !take(entry) {
                 return Ok(false);
             }
@@ -185,7 +225,6 @@ impl Session {
                 self.executor.yield_now().await;
             }
         }
-        Ok(true)
     }
 
     pub async fn page(&self, object: u64, PageRequest { from, is_backward, len }: PageRequest) -> Encoded {

@@ -55,6 +55,7 @@ pub struct Session {
     /// The key and id of each operation that waits to start. Later ones of its key wait behind it.
     pub delayed: RefCell<BTreeSet<(Vec<u8>, u64)>>,
     pub has_ended: Cell<bool>,
+    pub probing: engine::Probing,
     pub durability: Cell<Option<Durability>>,
     /// The names that the client expects behind these numbers.
     pub unconfirmed_keyspaces: RefCell<HashMap<Keyspace, Vec<u8>>>,
@@ -84,6 +85,7 @@ impl Session {
             slots: Cell::default(),
             delayed: RefCell::default(),
             has_ended: Cell::default(),
+            probing: engine::Probing::default(),
             host,
             engine,
             executor,
@@ -121,6 +123,9 @@ impl Session {
         if let Some(result) = self.earlier_result(header, frame).await {
             self.reply(header.id, result);
             return Some(());
+        }
+        if self.probing.is_due() {
+            Box::pin(self.load_keys_of(frame)).await;
         }
         self.host.is_serving().then_some(())?;
         if self.host.is_stopping() {

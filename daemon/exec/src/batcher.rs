@@ -25,7 +25,7 @@ use std::task::{Poll, Waker};
 
 use corering_engine::runtime::{Executor, TaskClass};
 use corering_engine::{
-    Client, Durability, Error, Expiry, KEY_LEN_MAX, Keys, Keyspace, Kind, Pending, ShardId, Tx, VALUE_LEN_MAX,
+    Client, Durability, Error, Expiry, KEY_LEN_MAX, Keys, Keyspace, Kind, Pending, Probing, ShardId, Tx, VALUE_LEN_MAX,
     WriteBatch, WriteOptions,
 };
 use corering_resp::Request;
@@ -35,7 +35,6 @@ use super::batch_ops::{BatchOp, BatchOps};
 use super::cell::Response;
 use super::lookups::Lookups;
 use super::operation::Notification;
-use super::probing::Probing;
 use super::receipts::{self, ReceiptOrder};
 use super::services::KeyspaceServices;
 use super::shard_set::ShardSet;

@@ -102,7 +102,7 @@ impl From<Error> for CommandError {
             Error::Busy { .. } => CommandError::text(format!("TRYAGAIN {error}")),
             // Clients know this code too: writes are refused because of the disk, but reads still
             // work.
-            Error::NoSpace { .. } => CommandError::text(format!("MISCONF {error}")),
+            _ if error.is_refused_for_space() => CommandError::text(format!("MISCONF {error}")),
             Error::Lock(cause) => CommandError::text(format!("{} {cause}", lock_code(cause))),
             Error::Tx(cause) => CommandError::text(format!("{} {cause}", tx_code(cause))),
             _ if error.is_cache_full() => {
@@ -163,5 +163,6 @@ mod tests {
         assert_eq!(busy.code(), b"TRYAGAIN");
         let full = CommandError::from(Error::NoSpace { path: "/data".into() });
         assert_eq!(full.as_bytes(), b"MISCONF no space left for /data; free disk space and try again");
+        assert_eq!(CommandError::from(Error::size_limit("/data", 1)).code(), b"MISCONF");
     }
 }

@@ -15,6 +15,7 @@ use corering_resp::{Reply, Request};
 use super::batch_ops::BatchOp;
 use super::batcher::{BYTES_MAX, Batcher, BatchingPolicy, Pairs, Placement, batchable_bytes};
 use super::cell::Response;
+use super::cold_pages::cold_pages;
 use super::context::CommandContext;
 use super::errors::{CommandError, CommandResult};
 use super::events::Event;
@@ -215,6 +216,9 @@ impl CommandExecutor {
         };
         self.cold =
             self.ctx.client.cold_ranges(self.ctx.keyspace, &keys[..keys.len().min(READS_PER_YIELD)], value_len_max);
+        if self.cold.is_empty() && work.shares_key {
+            self.cold = cold_pages(&self.ctx, work);
+        }
         self.batcher.probing.record(!self.cold.is_empty());
         !self.cold.is_empty()
     }

@@ -10,6 +10,7 @@ use corering_exec::work::{PreparedCommand, Work, WorkResult};
 use corering_resp::Request;
 use corering_types::args::parse_database;
 
+use super::admin::pauses::wait_until_unpaused;
 use super::admin::tracking::track_reads;
 use super::admit::Origin;
 use super::intents;
@@ -104,8 +105,11 @@ async fn run_rest(
             if matches!(entry.command.handler, Handler::Async(_)) || entry.command.flags.has(Flags::PUBSUB) {
                 session.settle().await;
             }
-            if entry.command.group == CommandGroup::Scripting {
-                load_named_keys(session, entry, request).await;
+            if matches!(entry.command.group, CommandGroup::Scripting | CommandGroup::Transactions)
+                && load_named_keys(session, entry, request).await
+                && !wait_out_pause(session, entry, request).await?
+            {
+                return Ok(());
             }
             return run_on_connection(session, entry, request).await;
         }
@@ -116,6 +120,9 @@ async fn run_rest(
                 if is_cold {
                     // After an error the command reads for itself: it may not need the failing part.
                     loads = if session.load_cold_ranges().await.is_ok() { loads + 1 } else { usize::MAX };
+                    if !wait_out_pause(session, entry, request).await? {
+                        return Ok(());
+                    }
                     if intents::must_wait(session, entry, request)
                         && !Box::pin(intents::wait(session, entry, request)).await?
                     {
@@ -146,10 +153,29 @@ async fn run_rest(
     outcome
 }
 
-/// Loads the keys of a command that will run inside an atomic operation, which cannot be suspended.
-async fn load_named_keys(session: &Session, entry: &CommandEntry, request: Request<'_>) {
+/// Loads the keys of a command that will run inside an atomic operation or a transaction, whose reads
+/// cannot be suspended. The value of a key that is only overwritten is not needed.
+/// Returns whether it has waited for the disk.
+async fn load_named_keys(session: &Session, entry: &CommandEntry, request: Request<'_>) -> bool {
     let positions = entry.command.keys.iter().flat_map(|keys| keys.positions(request));
-    session.load_keys(positions.map(|position| request.arg(position))).await;
+    !matches!(entry.command.name, "set" | "mset" | "tx.set")
+        && session.load_keys(positions.map(|position| request.arg(position))).await
+}
+
+/// Waits for the end of a CLIENT PAUSE that began while the command waited for the disk. Returns
+/// false if its connection is closing.
+async fn wait_out_pause(
+    session: &mut Session,
+    entry: &CommandEntry,
+    request: Request<'_>,
+) -> Result<bool, CommandError> {
+    if !session.shared().pauses.is_active() {
+        return Ok(true);
+    }
+    if !(Box::pin(wait_until_unpaused(session, entry, request)).await && session.refresh_user()) {
+        return Ok(false);
+    }
+    permissions::admit_again(session, entry, request).map(|()| true)
 }
 
 #[inline(always)]
@@ -231,9 +257,7 @@ pub async fn prepare_command(
     request: Request<'_>,
 ) -> Result<PreparedCommand, CommandError> {
     if let Some(handler) = entry.command.handler.key_handler() {
-        if !matches!(entry.command.name, "set" | "mset") {
-            load_named_keys(session, entry, request).await;
-        }
+        load_named_keys(session, entry, request).await;
         let started_ns = start_timer(session);
         let mut work_result = handler(session.ctx(), request);
         audit(entry, request, &mut work_result);

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use corering_engine::services::Waiting;
-use corering_engine::{ColdRange, Error, OnMiss, Snapshot, Tx};
+use corering_engine::{ColdRange, Error, Look, OnMiss, ScanRange, Snapshot, Tx, read_without_blocking};
 use corering_exec::blocked_clients::{BlockRequest, WaitGuard, WaitOutcome};
 use corering_exec::cell::Response;
 use corering_exec::entry_range::EntryRange;
@@ -91,14 +91,22 @@ impl Session {
     }
 
     /// Loads the values of the first keys together, if some may not be in memory. The reads that
-    /// follow report any error.
-    pub async fn load_keys(&self, keys: impl Iterator<Item = &[u8]>) {
+    /// follow report any error. Returns whether it has waited.
+    pub async fn load_keys(&self, keys: impl Iterator<Item = &[u8]>) -> bool {
         let probing = &self.executor.batcher.probing;
-        if probing.is_due() {
-            let keys: Vec<&[u8]> = keys.take(READS_PER_YIELD).collect();
-            let loading = self.client().load_keys(&*self.server.executor, self.keyspace(), &keys);
-            probing.record(Box::pin(loading).await.unwrap_or(true));
+        if !probing.is_due() {
+            return false;
         }
+        let keys: Vec<&[u8]> = keys.take(READS_PER_YIELD).collect();
+        let loading = self.client().load_keys(&*self.server.executor, self.keyspace(), &keys);
+        let has_waited = Box::pin(loading).await.unwrap_or(true);
+        probing.record(has_waited);
+        has_waited
+    }
+
+    /// Loads the blocks in which a scan of the range starts.
+    pub async fn load_range_start(&self, range: &ScanRange) -> CommandResult {
+        Ok(self.client().load_range_start(&*self.server.executor, range).await?)
     }
 
     /// Waits for a poll. Cancels it and returns `None` if the client disconnects or loses its
@@ -132,6 +140,17 @@ impl Session {
         }
     }
 
+    /// Repeats `read` until all that it needs is in memory.
+    async fn look_without_blocking<T>(
+        &self,
+        snapshot: &Snapshot,
+        key: &[u8],
+        read: impl Fn(&Look<'_>) -> T,
+    ) -> Result<T, Error> {
+        let look = |on_miss| self.client().reads(on_miss).look_at(snapshot, key, &read);
+        read_without_blocking(&*self.server.executor, look).await
+    }
+
     async fn reply_large_range(
         &mut self,
         request: Request<'_>,
@@ -139,25 +158,24 @@ impl Session {
         RangeRead { value_type, find, shape, .. }: RangeRead,
     ) -> CommandResult {
         let (snapshot, keyspace) = (self.client().view()?, self.keyspace());
-        let mut remaining = {
-            let range = self.client().look_at(&snapshot, key, |view| {
-                KeyView::new(view, keyspace, key)?.with_collection(value_type, |collection| find(collection, request))
-            });
-            range??
-        };
+        let range = self.look_without_blocking(&snapshot, key, |view| {
+            KeyView::new(view, keyspace, key)?.with_collection(value_type, |collection| find(collection, request))
+        });
+        let mut remaining = range.await??;
         // Once the header is sent, a lost page can no longer be reported as an error. So all pages
         // are read first.
         let mut unread = EntryRange { ranks: remaining.ranks.clone(), ..remaining };
         while !unread.is_empty() {
             let (chunk, rest) = unread.split(ENTRIES_READ_PER_YIELD);
-            self.client().look_at(&snapshot, key, |view| {
+            self.look_without_blocking(&snapshot, key, |view| {
                 KeyView::new(view, keyspace, key)?.with_collection(value_type, |collection| {
                     Ok(collection
                         .tree(chunk.tree)?
                         .walk(chunk.ranks.clone(), chunk.direction, |_, _| true)
                         .map(drop)?)
                 })
-            })??;
+            })
+            .await??;
             self.flush_and_yield().await?;
             unread = rest;
         }
@@ -258,10 +276,15 @@ impl Session {
         let client = client.ignoring_intents();
         let snapshot = client.view()?;
         let mut range = Some(key_scan.begin());
-        let mut seen = 0_usize;
+        let (executor, mut seen) = (&*self.server.executor, 0_usize);
         while let Some(next) = range {
+            client.load_range_start(executor, &next).await?;
             let mut scan = client.scan_async(&snapshot, next).await?;
-            while let Some((key, value)) = scan.next_key()? {
+            loop {
+                if !scan.cold_ranges_of_key().is_empty() {
+                    Box::pin(ColdRange::load_missing(executor, || scan.cold_ranges_of_key())).await?;
+                }
+                let Some((key, value)) = scan.next_key()? else { break };
                 if !key_scan.visit(key, value) {
                     break;
                 }

@@ -71,6 +71,7 @@ fn replies(client: &mut Client) -> Vec<Value> {
         "EXEC",
         "EVAL return(redis.call('GET',KEYS[1])) 1 s2",
         "KEYS s1?",
+        "SCAN 0 COUNT 1000",
     ];
     for command in commands {
         client.send(&Vec::from_iter(command.split(' '))).unwrap();

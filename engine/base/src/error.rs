@@ -203,6 +203,22 @@ impl Error {
         matches!(self, Error::Poisoned(_))
     }
 
+    /// The error of a write to a shard that has reached its size limit.
+    #[doc(hidden)]
+    pub fn size_limit(dir: impl Into<PathBuf>, bytes_max: u64) -> Error {
+        let what = format!("the shard has reached its limit of {bytes_max} bytes; delete data, or add shards or nodes");
+        Error::io("write to", dir, io::Error::new(io::ErrorKind::StorageFull, what))
+    }
+
+    /// Returns whether a write was refused for lack of space, and had no effect.
+    #[doc(hidden)]
+    pub fn is_refused_for_space(&self) -> bool {
+        match self {
+            Error::Io { op: "write to", source, .. } => self.is_no_space() && source.raw_os_error().is_none(),
+            other => matches!(other, Error::NoSpace { .. }),
+        }
+    }
+
     /// Returns whether the disk is full or a disk quota is exhausted.
     pub fn is_no_space(&self) -> bool {
         match self {
@@ -274,6 +290,8 @@ impl fmt::Display for Error {
             Error::Locked { path, holder_pid: None } => {
                 write!(f, "{} is open in another process; close it there first", path.display())
             }
+            // Damage of a whole file or directory has no offset.
+            Error::Corrupt { path, offset: 0, what } => write!(f, "{} is damaged: {what}", path.display()),
             Error::Corrupt { path, offset, what } => {
                 write!(f, "{} is damaged at byte {offset}: {what}", path.display())
             }

@@ -234,20 +234,12 @@ impl Options {
     }
 
     /// Returns the size of one shard's block cache, given [fitted](Options::fitted) options. It is
-    /// half of the memory that memtables leave, because a compaction may pin as many bytes again of
-    /// evicted blocks.
+    /// half of the memory that memtables leave. The other half is for indexes and filters.
     #[doc(hidden)]
     pub fn block_cache_bytes(&self, shards: u16) -> u64 {
         let share = self.memory_of_shard(shards);
         (share.saturating_sub(self.memtable_bytes.saturating_mul(MEMTABLES_PER_SHARD)) / 2)
             .max(share / MEMTABLES_PER_SHARD)
-    }
-
-    /// Returns the memory for copies of one shard's indexes and filters. Without a copy, a read may
-    /// block on a page of them.
-    #[doc(hidden)]
-    pub fn index_bytes(&self, shards: u16) -> u64 {
-        self.memory_of_shard(shards) / 4
     }
 
     fn memory_of_shard(&self, shards: u16) -> u64 {

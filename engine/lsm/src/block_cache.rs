@@ -22,9 +22,8 @@ pub struct CacheBudget {
     max: u64,
     /// Bytes in use, including replaced caches that are still being read.
     used: AtomicU64,
-    /// Bytes of indexes and filters that were copied into memory, and their own limit.
+    /// Bytes of fence pointers, and of copies of indexes and filters. They have a limit of the same size.
     index_bytes: AtomicU64,
-    index_bytes_max: u64,
     /// Bytes added since the last eviction.
     added: AtomicU64,
     exceeded: Event,
@@ -33,18 +32,11 @@ pub struct CacheBudget {
 }
 
 impl CacheBudget {
-    /// Sets the limit for copies of indexes and filters, which is apart from that for blocks.
-    #[must_use]
-    pub fn with_index_bytes(self, index_bytes_max: u64) -> CacheBudget {
-        CacheBudget { index_bytes_max, ..self }
-    }
-
     pub fn new(max: u64) -> CacheBudget {
         CacheBudget {
             max,
             used: AtomicU64::new(0),
             index_bytes: AtomicU64::new(0),
-            index_bytes_max: max / 2,
             added: AtomicU64::new(0),
             exceeded: Event::default(),
             evictor: None,
@@ -83,10 +75,12 @@ impl CacheBudget {
     }
 }
 
-/// The share of one table's index and filter in a [`CacheBudget`], until it is dropped.
+/// The memory that one table's index and filter may use, until it is dropped.
 pub(super) struct IndexReservation {
     budget: Arc<CacheBudget>,
     bytes: u64,
+    pub has_fences: bool,
+    pub has_copy: bool,
 }
 
 impl Drop for IndexReservation {
@@ -153,12 +147,18 @@ impl BlockCache {
         self.budget.get_or_init(|| Arc::clone(budget));
     }
 
-    /// Reserves memory for a copy of the table's index and filter, if the budget allows.
-    pub(super) fn reserve_for_index(&self, bytes: u64) -> Option<IndexReservation> {
-        let budget = self.budget.get()?;
-        let add = |used: u64| Some(used + bytes).filter(|used| *used <= budget.index_bytes_max);
-        budget.index_bytes.fetch_update(Relaxed, Relaxed, add).ok()?;
-        Some(IndexReservation { budget: Arc::clone(budget), bytes })
+    /// Reserves what the budget allows for the table's fence pointers, and for a copy of its index and
+    /// filter. Copies leave a quarter of it to fence pointers, which save more time per byte.
+    pub(super) fn reserve_for_index(&self, fence_bytes: u64, copy_bytes: u64) -> Option<IndexReservation> {
+        let budget = Arc::clone(self.budget.get()?);
+        let reserve = |bytes: u64, max: u64| {
+            let add = |used: u64| Some(used + bytes).filter(|used| *used <= max);
+            budget.index_bytes.fetch_update(Relaxed, Relaxed, add).is_ok()
+        };
+        let has_fences = reserve(fence_bytes, budget.max);
+        let has_copy = has_fences && reserve(copy_bytes, budget.max - budget.max / 4);
+        let bytes = u64::from(has_fences) * fence_bytes + u64::from(has_copy) * copy_bytes;
+        Some(IndexReservation { budget, bytes, has_fences, has_copy })
     }
 
     pub fn bytes(&self) -> u64 {

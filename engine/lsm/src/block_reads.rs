@@ -98,6 +98,21 @@ impl Table {
         })
     }
 
+    /// Fails with a miss if a read of the block would wait for the disk.
+    pub(super) fn check_resident(&self, number: usize) -> Result<()> {
+        let Some(handle) = self.sections(OnMiss::Fail)?.block_handle(number) else { return Ok(()) };
+        if self.is_in_memory(number) || self.map.is_resident(byte_range(handle)) {
+            return Ok(());
+        }
+        self.map.begin_fetch(byte_range(handle));
+        Err(self.miss(byte_range(handle)))
+    }
+
+    /// Whether the block is cached or believed resident.
+    pub(super) fn is_in_memory(&self, number: usize) -> bool {
+        self.cache().peek(number).is_some() || self.is_mapped(number)
+    }
+
     /// Whether the block is verified and believed resident.
     #[inline(always)]
     pub(super) fn is_mapped(&self, number: usize) -> bool {
@@ -122,8 +137,9 @@ impl Table {
         if self.is_mapped(number) {
             return self.verify_stored(self.stored_bytes(handle), handle, number);
         }
+        let was_short = self.map.is_short_of_memory();
         let block = self.read_block(handle, number, on_miss);
-        self.set_checked(number, block.is_ok() && !self.map.is_short_of_memory());
+        self.set_checked(number, block.is_ok() && !was_short && !self.map.is_short_of_memory());
         block
     }
 
@@ -142,10 +158,12 @@ impl Table {
             loaded.map_err(|error| self.read_error(handle.at, error))?;
             return self.verify_stored(self.stored_bytes(handle), handle, number);
         }
+        // While memory is short, the copy may not come from the page cache.
+        let was_short = self.map.is_short_of_memory();
         let stored = self.copy_block(handle, on_miss)?;
         Ok(match self.verify_stored(&stored, handle, number)? {
             VerifiedBlock::Owned(block) => VerifiedBlock::Owned(block),
-            VerifiedBlock::InPlace(copy) if self.map.is_short_of_memory() => {
+            VerifiedBlock::InPlace(copy) if was_short || self.map.is_short_of_memory() => {
                 VerifiedBlock::Owned(DecompressedBlock::copy_of(copy))
             }
             VerifiedBlock::InPlace(_) => VerifiedBlock::InPlace(self.block_in_place(handle, number)?),
@@ -161,7 +179,7 @@ impl Table {
         };
         match is_read.map_err(|error| self.read_error(handle.at, error))? {
             true => Ok(stored),
-            false => Err(self.miss(byte_range(handle))),
+            false => Err(self.miss_of_copy(byte_range(handle))),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Fence pointers: a compact in-memory array of each block's location and last-key prefix.
 //!
 //! Guards: nothing. It narrows an index search to the few entries with an equal prefix, so most
-//! searches never touch the index. Takes 33 bytes per block.
+//! searches never touch the index.
 
 use std::ops::Range;
 
@@ -81,6 +81,8 @@ pub struct Fences {
 }
 
 impl Fences {
+    pub const BYTES_PER_BLOCK: u64 = 33;
+
     /// Builds the fences from each block's handle and last key. No key of the table is before
     /// `first`.
     pub fn new(first: (Keyspace, &[u8]), blocks: &[(BlockHandle, (Keyspace, &[u8]))]) -> Fences {
@@ -91,6 +93,12 @@ impl Fences {
         Fences { skip, fences: SearchTree::new(fences), handles: blocks.iter().map(|(handle, _)| *handle).collect() }
     }
 
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.handles.is_empty()
+    }
+
+    #[inline]
     pub fn block_handle(&self, block: usize) -> Option<BlockHandle> {
         self.handles.get(block).copied()
     }

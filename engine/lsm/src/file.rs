@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use corering_base::error::{Error, Result};
@@ -59,6 +59,8 @@ pub struct TableFile {
     fingerprint: u64,
     /// Loaded on first use.
     pub(super) sections: OnceLock<Sections>,
+    /// The sections are damaged, and so is a block.
+    pub(super) is_beyond_rebuild: AtomicBool,
     pub(super) decryptor: Option<Box<Decryptor>>,
     /// One bit per block, set while it is verified and was resident when it was last read.
     pub(super) checked: Box<[AtomicU64]>,
@@ -100,6 +102,7 @@ impl Table {
         let bitmap = || (0..blocks.div_ceil(64)).map(|_| AtomicU64::new(0)).collect();
         let file = TableFile {
             sections: OnceLock::new(),
+            is_beyond_rebuild: AtomicBool::new(false),
             decryptor: decryptor.map(Box::new),
             path,
             map,
@@ -115,11 +118,6 @@ impl Table {
             table.load_index()?;
         }
         Ok(table)
-    }
-
-    /// Loads and verifies the index and the bloom filter, unless that has been done.
-    pub fn load_index(&self) -> Result<()> {
-        self.sections(OnMiss::Wait).map(drop)
     }
 
     /// The bytes that [`Table::load_index`] reads.
@@ -144,6 +142,11 @@ impl Table {
     /// The error of a read that must not wait for these bytes of the file.
     pub(super) fn miss(&self, bytes: std::ops::Range<usize>) -> Error {
         corering_runtime::ColdRange::error(self.path(), &self.map, bytes, Arc::clone(&self.file) as _)
+    }
+
+    /// The same for a read that copies them.
+    pub(super) fn miss_of_copy(&self, bytes: std::ops::Range<usize>) -> Error {
+        corering_runtime::ColdRange::error_of_copy(self.path(), &self.map, bytes, Arc::clone(&self.file) as _)
     }
 
     /// Whether no other `Table` shares the file.
@@ -206,14 +209,14 @@ impl Table {
     /// The offset and length of block `number`.
     pub(super) fn block_handle(&self, number: usize) -> Result<BlockHandle> {
         let outside = || Damage::new(0, format!("block {number} of {}", self.footer.blocks));
-        let handle = self.sections(OnMiss::Wait)?.fences.block_handle(number);
+        let handle = self.sections(OnMiss::Wait)?.block_handle(number);
         handle.ok_or_else(|| self.damaged(self.footer.index.start, outside()))
     }
 
     /// Like [`Table::block_handle`], for a hint: `None` also if the index is not loaded.
     #[inline]
     pub(super) fn known_handle(&self, number: usize) -> Option<BlockHandle> {
-        self.sections.get()?.fences.block_handle(number)
+        self.sections.get()?.block_handle(number)
     }
 
     /// Returns false only if the last key of block `number` is not this key of the table.
@@ -233,11 +236,17 @@ impl Table {
         if self.is_gap() {
             return self.gap_error();
         }
+        let effect = "an SSTable block is damaged; reads of its keys fail until they are rewritten or deleted";
+        self.report_damage(number, &error, effect);
+        error
+    }
+
+    /// Counts a block as damaged, and logs that once.
+    pub(super) fn report_damage(&self, number: usize, error: &Error, effect: &str) {
         let bit = 1 << (number % 64);
         if self.damaged.get(number / 64).is_some_and(|word| word.fetch_or(bit, Ordering::Relaxed) & bit == 0) {
-            self.log.run(|| tracing::error!(%error, "an SSTable block is damaged; reads of its keys fail until they are rewritten or deleted"));
+            self.log.run(|| tracing::error!(%error, "{effect}"));
         }
-        error
     }
 
     /// The number of blocks found damaged in this table, or in the table that this gap table
@@ -250,7 +259,8 @@ impl Table {
     /// Returns the block with the first version at or after the given one, or the block count if
     /// there is none. The key must be within the table's bounds.
     pub(super) fn search(&self, keyspace: Keyspace, key: &[u8], ts: CommitTs) -> Result<usize> {
-        let candidates = self.sections(OnMiss::Wait)?.fences.narrow(keyspace, key);
+        let fences = &self.sections(OnMiss::Wait)?.fences;
+        let candidates = if fences.is_empty() { 0..self.block_count() } else { fences.narrow(keyspace, key) };
         if candidates.is_empty() {
             return Ok(candidates.start);
         }

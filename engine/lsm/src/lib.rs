@@ -37,6 +37,7 @@ pub mod range;
 pub mod range_tombstones;
 mod read_back;
 pub mod read_state;
+mod reindex;
 mod row_index;
 pub mod run_builder;
 pub mod sample;

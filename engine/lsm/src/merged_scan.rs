@@ -4,6 +4,8 @@
 //! exactly once. Tombstones and expired values are skipped. A scan fails where it would pass keys that
 //! were lost with a damaged block, unless it was told to skip them.
 
+mod disk_reads;
+
 use std::ops::{Bound, Deref};
 use std::sync::Arc;
 
@@ -218,6 +220,7 @@ impl<'a> MergedScan<'a> {
     /// their cursors are reused, and pinned rows stay valid.
     pub fn restart(&mut self, direction: Direction, from: Bound<&[u8]>) -> Result<()> {
         self.finish_in(direction);
+        self.values.on_seek();
         self.range.seek_all(self.range.clamp(direction, from), &mut self.cursors)?;
         self.picker.restart(direction, &self.cursors);
         self.has_gaps = self.cursors.iter().any(|source| !source.cursor.gaps().is_empty());
@@ -539,6 +542,7 @@ impl<'a> MergedScan<'a> {
             let Some(next) = self.advance_pinned()? else { return Ok(None) };
             cursor = next;
         }
+        self.read_values_ahead(cursor);
         let source = &self.cursors[cursor];
         source.position().map(|stored| self.values.resolve(source.part, stored)).transpose()
     }

@@ -5,10 +5,12 @@ use std::ops::{Bound, RangeBounds};
 
 use corering_base::error::Result;
 use corering_base::ids::Keyspace;
+use corering_runtime::ColdRange;
 
 use super::fence::{FENCE_KEY_LEN, fence};
 use super::merge::Direction;
 use super::source::{Cursor, PrefetchStage};
+use super::table_set::Run;
 
 /// A key range within a keyspace, and the direction in which to read it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -106,6 +108,21 @@ impl Range {
             self.seek_cursor(cursor, keyspace, &key, is_excluded)?;
         }
         Ok(())
+    }
+
+    /// The ranges of files for which a scan of these runs would wait first.
+    pub fn cold_ranges_of_start<'a>(&self, runs: impl Iterator<Item = &'a Run>) -> Vec<ColdRange> {
+        self.cold_ranges_of_seek(self.direction, self.start(self.direction), runs)
+    }
+
+    pub(super) fn cold_ranges_of_seek<'a>(
+        &self,
+        direction: Direction,
+        from: Bound<&[u8]>,
+        runs: impl Iterator<Item = &'a Run>,
+    ) -> Vec<ColdRange> {
+        let (keyspace, key) = self.seek_target(direction, from);
+        runs.filter_map(|run| ColdRange::missed_by(run.check_seek_resident(keyspace, &key))).collect()
     }
 
     #[inline]

@@ -1,15 +1,17 @@
 //! A table's index and bloom filter, and the fence pointers that are built from the index.
 //!
 //! Guards: both sections are verified before their first use. They are copied into memory while
-//! the block cache's budget allows, and otherwise read in place, where the kernel can evict them.
+//! the budget allows, and otherwise read in place, where the kernel can evict them. Once the budget
+//! is used up, a table gets no fence pointers either.
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use corering_base::error::{Error, Result};
 use corering_format::bloom::BloomRef;
 use corering_format::encrypted_record::NOT_AUTHENTIC;
-use corering_format::table_index::IndexRef;
+use corering_format::table_index::{BlockHandle, IndexRef};
 use corering_runtime::cipher::Purpose;
 use corering_runtime::{Mapping, OnMiss};
 
@@ -22,11 +24,31 @@ pub(super) struct Sections {
     bytes: Mapping,
     index: Range<usize>,
     bloom: Range<usize>,
+    /// Empty if the budget does not allow them.
     pub fences: Fences,
-    _reservation: Option<IndexReservation>,
+    /// `None` for a table that no shard serves.
+    reservation: Option<IndexReservation>,
+    is_rebuilt: bool,
 }
 
 impl Sections {
+    fn in_memory(index: Vec<u8>, bloom: Vec<u8>, reservation: Option<IndexReservation>) -> Sections {
+        let (middle, end) = (index.len(), index.len() + bloom.len());
+        let (bytes, fences) = (Arc::new([index, bloom].concat()), Fences::default());
+        Sections { bytes, index: 0..middle, bloom: middle..end, fences, reservation, is_rebuilt: false }
+    }
+
+    #[inline]
+    pub fn block_handle(&self, number: usize) -> Option<BlockHandle> {
+        self.fences.block_handle(number).or_else(|| self.handle_in_index(number))
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn handle_in_index(&self, number: usize) -> Option<BlockHandle> {
+        Some(IndexRef::reopen(self.index())?.entry(number)?.0)
+    }
+
     #[inline]
     pub fn index(&self) -> &[u8] {
         self.bytes.get(self.index.clone()).unwrap_or_default()
@@ -55,16 +77,45 @@ impl Table {
             return Err(self.miss(stored));
         }
         // Not inside `get_or_init`: a child that is forked meanwhile would wait for it for ever.
-        let loaded = self.read_sections(self.cache().reserve_for_index(self.index_bytes()));
-        let loaded = loaded.map_err(|error| match error {
-            // The database may be open already, so that only this starts the repair of a replica.
-            Error::Corrupt { .. } if !self.is_gap() => self.record_damage(0, error),
-            error => error,
-        })?;
+        let loaded = match self.read_sections(self.reserve_for_sections()) {
+            Err(error @ Error::Corrupt { .. }) if !self.is_gap() => self.rebuild_sections(error),
+            loaded => loaded,
+        }?;
         Ok(self.sections.get_or_init(|| loaded))
     }
 
-    /// Reads and verifies both sections, ignoring earlier results. With a reservation they are copied.
+    /// Loads and verifies the index and the bloom filter, unless that has been done. Unlike a read,
+    /// it fails if they are damaged.
+    pub fn load_index(&self) -> Result<()> {
+        if self.sections.get().is_none() {
+            let loaded = self.read_sections(self.reserve_for_sections())?;
+            self.sections.get_or_init(|| loaded);
+        }
+        Ok(())
+    }
+
+    /// Whether the file's index or filter was found damaged, and one from its blocks is used instead.
+    pub fn has_rebuilt_index(&self) -> bool {
+        self.sections.get().is_some_and(|sections| sections.is_rebuilt)
+    }
+
+    fn reserve_for_sections(&self) -> Option<IndexReservation> {
+        self.cache().reserve_for_index(self.block_count() as u64 * Fences::BYTES_PER_BLOCK, self.index_bytes())
+    }
+
+    /// Replaces sections that are damaged. The database is open already, and its compactions must go on.
+    fn rebuild_sections(&self, damage: Error) -> Result<Sections> {
+        let rebuilt = if self.is_beyond_rebuild.load(Relaxed) { None } else { self.index_from_blocks()? };
+        let Some((index, bloom)) = rebuilt else {
+            self.is_beyond_rebuild.store(true, Relaxed);
+            return Err(self.record_damage(0, damage));
+        };
+        let effect = "an SSTable's index is damaged and was rebuilt in memory; a compaction will replace the table";
+        self.report_damage(0, &damage, effect);
+        self.with_fences(Sections { is_rebuilt: true, ..Sections::in_memory(index, bloom, None) })
+    }
+
+    /// Reads and verifies both sections, ignoring earlier results.
     pub(super) fn read_sections(&self, reservation: Option<IndexReservation>) -> Result<Sections> {
         let footer = self.footer();
         let [index, bloom] = [&footer.index, &footer.bloom].map(|range| range.start as usize..range.end as usize);
@@ -76,19 +127,23 @@ impl Table {
             let plain = decryptor.decrypt(purpose, &[], &stored);
             plain.ok_or_else(|| Error::corrupt(self.path(), range.start as u64, NOT_AUTHENTIC))
         };
-        let (bytes, index, bloom): (Mapping, _, _) = if reservation.is_some() || self.decryptor.is_some() {
+        if reservation.as_ref().is_some_and(|reserved| reserved.has_copy) || self.decryptor.is_some() {
             let (index, bloom) = (read(Purpose::Index, &index)?, read(Purpose::Filter, &bloom)?);
-            let (middle, end) = (index.len(), index.len() + bloom.len());
-            (Arc::new([index, bloom].concat()), 0..middle, middle..end)
-        } else {
-            self.map.populate(index.start..bloom.end).map_err(|error| self.read_error(footer.index.start, error))?;
-            (Arc::clone(&self.map), index, bloom)
-        };
-        let sections = Sections { bytes, index, bloom, fences: Fences::default(), _reservation: reservation };
-        Ok(Sections { fences: self.verify_sections(&sections)?, ..sections })
+            return self.with_fences(Sections::in_memory(index, bloom, reservation));
+        }
+        self.map.populate(index.start..bloom.end).map_err(|error| self.read_error(footer.index.start, error))?;
+        self.with_fences(Sections {
+            bytes: Arc::clone(&self.map),
+            index,
+            bloom,
+            fences: Fences::default(),
+            reservation,
+            is_rebuilt: false,
+        })
     }
 
-    fn verify_sections(&self, sections: &Sections) -> Result<Fences> {
+    /// Verifies the sections, and adds fence pointers if their reservation allows.
+    fn with_fences(&self, sections: Sections) -> Result<Sections> {
         let (footer, blocks) = (self.footer(), self.block_count());
         let (db_id, id) = (footer.db_id, footer.meta.id);
         let index = IndexRef::open(sections.index(), db_id, id).map_err(|e| self.damaged(footer.index.start, e))?;
@@ -106,6 +161,10 @@ impl Table {
                 return Err(Error::corrupt(self.path(), footer.index.start, what));
             }
         }
-        Ok(Fences::new((footer.meta.lower.keyspace, footer.meta.lower.prefix()), &fenced))
+        if sections.reservation.as_ref().is_some_and(|reserved| !reserved.has_fences) {
+            return Ok(sections);
+        }
+        let fences = Fences::new((footer.meta.lower.keyspace, footer.meta.lower.prefix()), &fenced);
+        Ok(Sections { fences, ..sections })
     }
 }

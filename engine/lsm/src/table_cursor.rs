@@ -123,6 +123,30 @@ impl RunCursor {
         self.run.max_ts()
     }
 
+    pub fn run(&self) -> &Run {
+        &self.run
+    }
+
+    /// Fails with a miss if the cursor is at the edge of its block, and the next one is not in memory.
+    pub fn check_step_resident(&self, direction: Direction) -> Result<()> {
+        let Some(block) = &self.block else { return Ok(()) };
+        let is_at_edge = match direction {
+            Direction::Forward => self.first + self.at + 1 >= block.count(),
+            Direction::Reverse => self.first + self.at == 0,
+        };
+        let next = is_at_edge.then(|| self.adjacent_block((block.table, block.block), direction)).flatten();
+        next.map_or(Ok(()), |(table, number)| self.run.tables()[table].check_resident(number))
+    }
+
+    /// The decoded entries from the current one on, in this direction.
+    pub fn decoded_ahead(&self, direction: Direction) -> &[Position] {
+        match direction {
+            Direction::Forward => self.decoded.get(self.at..),
+            Direction::Reverse => self.decoded.get(..=self.at),
+        }
+        .unwrap_or_default()
+    }
+
     /// The table and block numbers of the adjacent block.
     fn adjacent_block(&self, (number, block): (usize, usize), direction: Direction) -> Option<(usize, usize)> {
         let tables = self.run.tables();

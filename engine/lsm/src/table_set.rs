@@ -118,6 +118,22 @@ impl Run {
         first + self.tables[first..].partition_point(|table| table.meta().upper.cmp_key(keyspace, key).is_lt())
     }
 
+    /// Fails with a miss if a seek to the key would wait for the disk.
+    pub fn check_seek_resident(&self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
+        for table in &self.tables[self.table_for(keyspace, key)..] {
+            table.sections(OnMiss::Fail)?;
+            if let Some(number) = table.block_for(keyspace, key, CommitTs::MAX)? {
+                return table.check_resident(number);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a table was written under another version of the hash ring, or has lost its index.
+    pub fn needs_rewrite(&self, ring_version: u64) -> bool {
+        self.tables.iter().any(|table| table.meta().ring_version != ring_version || table.has_rebuilt_index())
+    }
+
     /// Whether there is no other reference to the run or any of its tables.
     pub fn is_unshared(&mut self) -> bool {
         Arc::get_mut(&mut self.tables).is_some_and(|tables| {
@@ -199,13 +215,30 @@ pub struct TableSet {
     runs: Vec<Run>,
     values: ValueTables,
     dropped_tombstones: CommitTs,
+    totals: Totals,
+}
+
+/// Figures over all tables, which background work asks for at every pause.
+#[derive(Clone, Copy, Default)]
+struct Totals {
+    tables: u64,
+    bytes: u64,
+    value_bytes: u64,
+    manifest_entry_len_max: usize,
 }
 
 impl TableSet {
     /// Takes runs, newest first, and drops empty ones. Value tables may be anywhere among them.
     pub fn new(runs: Vec<Run>) -> TableSet {
         let (values, runs) = runs.into_iter().filter(|run| !run.tables.is_empty()).partition(Run::has_values);
-        TableSet { runs, values: ValueTables::new(values), dropped_tombstones: CommitTs::ZERO }
+        let set = TableSet { runs, values: ValueTables::new(values), ..TableSet::default() };
+        let totals = Totals {
+            tables: set.tables().count() as u64,
+            bytes: set.all_runs().map(Run::bytes).sum(),
+            value_bytes: set.values.runs().map(Run::bytes).sum(),
+            manifest_entry_len_max: set.tables().map(|table| table.meta().encoded_len()).max().unwrap_or(0),
+        };
+        TableSet { totals, ..set }
     }
 
     /// The set with other sorted runs, and any value tables among them added.
@@ -260,11 +293,21 @@ impl TableSet {
     }
 
     pub fn bytes(&self) -> u64 {
-        self.all_runs().map(Run::bytes).sum()
+        self.totals.bytes
+    }
+
+    /// The part of [`TableSet::bytes`] that is in value tables.
+    pub fn value_bytes(&self) -> u64 {
+        self.totals.value_bytes
+    }
+
+    /// The most bytes that one table takes in a manifest.
+    pub fn manifest_entry_len_max(&self) -> usize {
+        self.totals.manifest_entry_len_max
     }
 
     pub fn table_count(&self) -> u64 {
-        self.all_runs().map(|run| run.tables.len() as u64).sum()
+        self.totals.tables
     }
 
     /// Blocks that were found damaged so far.

@@ -28,6 +28,7 @@ use super::table_set::TableSet;
 use super::testing::{DB, SHARD, TableFixture};
 use super::*;
 
+mod index_memory;
 mod row_index;
 
 const NOW: u64 = 1000;

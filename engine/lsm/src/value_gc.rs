@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
-use corering_base::ids::{CommitTs, Keyspace};
+use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
 use corering_base::now::Now;
-use corering_format::block::cmp_versions;
+use corering_format::block::{EntryRef, Op, cmp_versions};
 use corering_format::compressed::is_compressed;
 use corering_format::manifest::TableMeta;
 use corering_format::value_reference::is_reference;
@@ -52,7 +52,7 @@ pub struct ValueGarbage {
 /// Samples the values of a shard. It reads no value, but may wait for blocks of keys.
 pub fn survey_values(state: &ReadState, snapshots: &[CommitTs], now: &Now) -> ValueGarbage {
     let (tables, flushed) = (&*state.tables, state.tables.max_ts());
-    let mut garbage = ValueGarbage { bytes: tables.values().bytes(), ..ValueGarbage::default() };
+    let mut garbage = ValueGarbage { bytes: tables.value_bytes(), ..ValueGarbage::default() };
     let step = garbage.bytes.div_ceil(SURVEY_SAMPLES);
     let mut at = step / 2;
     for table in tables.values().tables() {
@@ -168,6 +168,16 @@ pub async fn write_values(mut values: Vec<LiveValue>, target: RunTarget<'_>) -> 
         run.discard();
     }
     written
+}
+
+/// Writes a value table to which nothing refers. A manifest that lists it has the version that
+/// references need, even if all their values are lost.
+pub async fn write_placeholder(target: RunTarget<'_>) -> Result<Option<TableMeta>> {
+    let op = Op::Put { kind: Kind::BYTES, expiry: Expiry::NEVER, value: &[] };
+    let mut run = RunBuilder::new(target);
+    run.value_table()?.add(&EntryRef { keyspace: Keyspace::DEFAULT, key: &[], ts: CommitTs::ZERO, op }, true).await?;
+    run.finish_table().await?;
+    Ok(run.take_value_tables().pop())
 }
 
 async fn copy_values(values: &[LiveValue], run: &mut RunBuilder<'_>) -> Result<Option<TableMeta>> {

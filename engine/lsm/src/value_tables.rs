@@ -114,10 +114,6 @@ impl ValueTables {
         self.runs().flat_map(Run::tables)
     }
 
-    pub fn bytes(&self) -> u64 {
-        self.runs().map(Run::bytes).sum()
-    }
-
     /// The table and the block that have this version's value. Fails if none has.
     pub fn locate(
         &self,
@@ -209,6 +205,12 @@ impl ValueTables {
             }
         }
         Ok(())
+    }
+
+    /// Fails with a miss if a read of this reference's value would wait for the disk.
+    pub(super) fn check_resident(&self, keyspace: Keyspace, key: &[u8], ts: CommitTs) -> Result<()> {
+        let (table, number) = self.locate(keyspace, key, ts, OnMiss::Fail)?;
+        table.check_resident(number)
     }
 
     /// Starts to read the value of `stored` from the disk, if it is a reference.

@@ -2,25 +2,75 @@
 //!
 //! Guards: no shard is locked while these wait for the disk.
 
+use std::sync::Arc;
+
 use corering_base::error::Result;
 use corering_base::ids::Keyspace;
 use corering_base::now::Now;
 use corering_base::pending::{Completer, Pending};
 use corering_base::value::{Value, ValueRef};
 use corering_lsm::Lookup;
+use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
 use corering_lsm::value_tables::{is_reference, value_len};
 use corering_runtime::{ColdRange, Executor, OnMiss, TaskClass, read_without_blocking};
 
-use super::{Client, WriteOptions};
+use super::{Client, ScanRange, WriteOptions};
+use crate::shard::ShardHandle;
 use crate::shard::read_view::live;
-
-/// A lookup needs at most an index and a block of keys, and the same for a large value, unless a
-/// Bloom filter errs.
-const LOAD_ROUNDS: usize = 6;
 
 /// More values than this, loaded in advance, might evict each other before they are read.
 const LOAD_BYTES_MAX: usize = 32 << 20;
+
+/// A key that an operation reads.
+#[doc(hidden)]
+#[derive(Clone, Copy)]
+pub struct KeyRead<'a> {
+    pub keyspace: Keyspace,
+    pub key: &'a [u8],
+    /// A large value that is longer than this is not read.
+    pub value_len_max: usize,
+}
+
+impl<'a> KeyRead<'a> {
+    #[inline]
+    pub fn with_value(keyspace: Keyspace, key: &'a [u8]) -> KeyRead<'a> {
+        KeyRead { keyspace, key, value_len_max: usize::MAX }
+    }
+
+    #[inline]
+    pub fn without_value(keyspace: Keyspace, key: &'a [u8]) -> KeyRead<'a> {
+        KeyRead { keyspace, key, value_len_max: 0 }
+    }
+
+    fn run(self, handle: &ShardHandle, on_miss: OnMiss) -> Result<()> {
+        let (KeyRead { keyspace, key, value_len_max }, (state, at)) = (self, handle.view.latest());
+        match state.get_stored(keyspace, key, at, on_miss)? {
+            Lookup::Found(stored) if is_reference(&stored) && value_len(&stored) <= value_len_max => {
+                state.tables.values().read(keyspace, key, stored, on_miss).map(drop)
+            }
+            Lookup::Found(_) | Lookup::Deleted { .. } | Lookup::Missing => Ok(()),
+        }
+    }
+
+    /// Waits for the disk now, if the key may not be in memory, instead of while its shard is locked.
+    #[inline(always)]
+    pub(super) fn preload(self, handle: &ShardHandle) {
+        if handle.probing.is_due() {
+            self.check_and_load(handle);
+        }
+    }
+
+    #[inline(never)]
+    fn check_and_load(self, handle: &ShardHandle) {
+        let is_cold = ColdRange::missed_by(self.run(handle, OnMiss::Fail)).is_some();
+        handle.probing.record(is_cold);
+        if is_cold {
+            // The operation reports any error.
+            let _ = self.run(handle, OnMiss::Wait);
+        }
+    }
+}
 
 /// What a get finds while its shard is locked.
 enum Found {
@@ -34,31 +84,35 @@ impl Client {
     /// are longer than `value_len_max` are left out.
     #[doc(hidden)]
     pub fn cold_ranges(&self, keyspace: Keyspace, keys: &[&[u8]], value_len_max: usize) -> Vec<ColdRange> {
-        let first_miss = |key: &&[u8]| {
-            let (state, at) = self.handle_of(key).view.latest();
-            let read = state.get_stored(keyspace, key, at, OnMiss::Fail).and_then(|found| match found {
-                Lookup::Found(stored) if is_reference(&stored) && value_len(&stored) <= value_len_max => {
-                    state.tables.values().read(keyspace, key, stored, OnMiss::Fail).map(drop)
-                }
-                Lookup::Found(_) | Lookup::Deleted { .. } | Lookup::Missing => Ok(()),
-            });
-            ColdRange::of(&read.err()?).cloned()
-        };
-        keys.iter().filter_map(first_miss).collect()
+        keys.iter().filter_map(|key| self.cold_range(KeyRead { keyspace, key, value_len_max })).collect()
+    }
+
+    pub(super) fn cold_range(&self, read: KeyRead<'_>) -> Option<ColdRange> {
+        ColdRange::missed_by(read.run(self.handle_of(read.key), OnMiss::Fail))
+    }
+
+    /// Blocks while the key is read from the disk, so that an operation need not do so under its
+    /// shard's lock.
+    #[doc(hidden)]
+    #[inline]
+    pub fn preload(&self, read: KeyRead<'_>) {
+        read.preload(self.handle_of(read.key));
+    }
+
+    /// Loads the blocks in which a scan of the range starts.
+    #[doc(hidden)]
+    pub async fn load_range_start(&self, executor: &dyn Executor, range: &ScanRange) -> Result<()> {
+        let range = Range::from(range.clone());
+        let of_shard =
+            |handle: &Arc<ShardHandle>| range.cold_ranges_of_start(handle.view.latest().0.tables.runs().iter());
+        ColdRange::load_missing(executor, || self.shared.shards.iter().flat_map(of_shard).collect()).await.map(drop)
     }
 
     /// Loads the values of these keys into memory, all at the same time. Returns whether any was
     /// not there yet.
     #[doc(hidden)]
     pub async fn load_keys(&self, executor: &dyn Executor, keyspace: Keyspace, keys: &[&[u8]]) -> Result<bool> {
-        for round in 0..LOAD_ROUNDS {
-            let ranges = self.cold_ranges(keyspace, keys, LOAD_BYTES_MAX / keys.len().max(1));
-            if ranges.is_empty() {
-                return Ok(round > 0);
-            }
-            ColdRange::load_all(&ranges, executor).await?;
-        }
-        Ok(true)
+        ColdRange::load_missing(executor, || self.cold_ranges(keyspace, keys, LOAD_BYTES_MAX / keys.len().max(1))).await
     }
 
     /// Like [`Client::get`], but ordered after the writes that were submitted before it, and without

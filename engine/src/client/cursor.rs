@@ -5,6 +5,7 @@ use std::ops::Bound;
 use corering_base::error::Result;
 use corering_base::value::ValueRef;
 use corering_lsm::merge::Direction;
+use corering_runtime::ColdRange;
 
 use super::{Client, Scan, ScanRange, Snapshot};
 
@@ -73,6 +74,29 @@ impl Cursor {
     #[inline(always)]
     pub fn prev(&mut self) -> Result<Option<Row<'_>>> {
         self.step(self.order.opposite())
+    }
+
+    fn direction(&self, is_backward: bool) -> Direction {
+        if is_backward { self.order.opposite() } else { self.order }
+    }
+
+    /// The first half of a seek: the next step in this direction reaches the first entry from `from`.
+    #[doc(hidden)]
+    pub fn rewind(&mut self, from: Bound<&[u8]>, is_backward: bool) -> Result<()> {
+        self.scan.restart(self.direction(is_backward), from)
+    }
+
+    /// The ranges of files for which [`Cursor::rewind`] would wait first.
+    #[doc(hidden)]
+    pub fn cold_ranges_of_rewind(&self, from: Bound<&[u8]>, is_backward: bool) -> Vec<ColdRange> {
+        self.scan.merged.cold_ranges_of_restart(self.direction(is_backward), from)
+    }
+
+    /// The ranges of files for which the next step, which must follow, would wait first.
+    #[doc(hidden)]
+    pub fn cold_ranges_of_step(&mut self, is_backward: bool) -> Result<Vec<ColdRange>> {
+        self.scan.turn(self.direction(is_backward))?;
+        if self.keys_only { Ok(self.scan.cold_ranges_of_key()) } else { self.scan.merged.cold_ranges_of_row() }
     }
 
     fn restart(&mut self, direction: Direction, from: Bound<&[u8]>) -> Result<Option<Row<'_>>> {

@@ -18,6 +18,7 @@ mod group;
 mod keyspaces;
 mod leader;
 mod load;
+mod load_queue;
 mod lock;
 mod pinned;
 mod prepared;
@@ -35,6 +36,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
+pub use cold_reads::KeyRead;
 pub use commit::Fate;
 pub use count::Counting;
 pub use cross_shard::Keys;
@@ -44,6 +46,7 @@ pub use forked::ForkedReader;
 pub use keyspaces::{KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
 pub(crate) use load::Loads;
 pub use load::{Load, LoadMonitor, LoadOrder, LoadPhase, LoadProgress};
+pub use load_queue::{LoadQueue, Unplaced};
 pub use lock::{Acquire, LockCursor, LockFilter, LockHandle, NewSession};
 pub use pinned::PinnedValue;
 pub use read::Reads;
@@ -184,6 +187,17 @@ impl Client {
     /// Scans in atomic operations follow [`Options::skip_damaged_blocks`](crate::Options) alone.
     pub fn skipping_damaged_blocks(&self) -> Client {
         Client { skips_damage: true, ..self.clone() }
+    }
+
+    /// The result of a read, or `None` if it met a damaged block and this client skips those.
+    #[doc(hidden)]
+    pub fn unless_lost<T>(&self, read: Result<T>) -> Result<Option<T>> {
+        unless_lost(read, self.skips_damage)
+    }
+
+    #[doc(hidden)]
+    pub fn skips_damaged_blocks(&self) -> bool {
+        self.skips_damage
     }
 
     /// Returns a client whose scans and counts fail at a damaged block, whatever the options say.

@@ -16,7 +16,7 @@ use corering_lsm::merged_scan::{MergedScan, OwnershipFilter, ScanPart};
 use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
 use corering_lsm::value_tables::{is_reference, value_len};
-use corering_runtime::{Clock, LocalFuture};
+use corering_runtime::{Clock, ColdRange, LocalFuture};
 use corering_txn::TxError;
 use corering_txn::snapshots::RegisteredSnapshot;
 
@@ -127,7 +127,7 @@ impl From<ScanRange> for Range {
 /// An iterator over a key range. It holds its own snapshot, so it may outlive the one it was
 /// created from.
 pub struct Scan {
-    merged: MergedScan<'static>,
+    pub(super) merged: MergedScan<'static>,
     /// Retains the versions that the scan may still reach, unless its transaction does.
     _view: Option<RegisteredSnapshot>,
     rows: u64,
@@ -261,6 +261,13 @@ impl Scan {
         Ok(self.merged.next_stored()?.map(|row @ (key, stored)| {
             (key, if is_reference(&stored) { without_bytes(row).1 } else { stored }, value_len(&stored))
         }))
+    }
+
+    /// The ranges of files for which [`Scan::next_key`] would wait first.
+    #[doc(hidden)]
+    #[inline]
+    pub fn cold_ranges_of_key(&self) -> Vec<ColdRange> {
+        self.merged.cold_ranges_of_step()
     }
 
     /// Hides the ranges that the scan's transaction has deleted. A restart must follow.

@@ -8,7 +8,7 @@ use corering_base::pending::Pending;
 use corering_base::value::Condition;
 use corering_txn::lock::{Guard, SessionKey};
 
-use super::{Client, WriteOptions};
+use super::{Client, KeyRead, WriteOptions};
 use crate::receipts::{Receipt, RequestId};
 use crate::shard::{Refused, Tx, UpdateResult};
 use crate::write_batch::WriteBatch;
@@ -42,7 +42,9 @@ impl Client {
     /// is plain bytes.
     pub fn append(&self, keyspace: Keyspace, key: &[u8], bytes: &[u8], options: WriteOptions) -> Pending<usize> {
         let (owned, bytes) = (key.to_vec(), bytes.to_vec());
-        self.run(key, options, move |tx| tx.append(keyspace, &owned, &bytes, options.expiry, options.owner()))
+        self.run_reading(KeyRead::with_value(keyspace, key), options, move |tx| {
+            tx.append(keyspace, &owned, &bytes, options.expiry, options.owner())
+        })
     }
 
     /// Deletes `key` if its current value meets `condition`.
@@ -54,7 +56,7 @@ impl Client {
         options: WriteOptions,
     ) -> Pending<DeleteIf> {
         let owned = key.to_vec();
-        self.run(key, options, move |tx| {
+        self.run_reading(KeyRead::with_value(keyspace, key), options, move |tx| {
             Ok(match tx.delete_if(keyspace, &owned, &condition)? {
                 Ok(existed) => DeleteIf::Done { existed },
                 Err(Refused { current }) => DeleteIf::Refused { current },
@@ -67,7 +69,9 @@ impl Client {
     /// time in the past deletes the key. A long value is logged as by [`Client::append`].
     pub fn expire(&self, keyspace: Keyspace, key: &[u8], options: WriteOptions) -> Pending<bool> {
         let owned = key.to_vec();
-        self.run(key, options, move |tx| tx.expire(keyspace, &owned, options.expiry))
+        self.run_reading(KeyRead::with_value(keyspace, key), options, move |tx| {
+            tx.expire(keyspace, &owned, options.expiry)
+        })
     }
 
     /// Like [`Client::write_batch`], and returns the results of the batch's blind updates.
@@ -104,6 +108,9 @@ impl Client {
             }
             Ok(shards) => shards,
         };
+        for (keyspace, key) in batch.deferred().iter().filter_map(|(_, op)| op.key()) {
+            self.preload(KeyRead::with_value(keyspace, key));
+        }
         let all = move |tx: &mut Tx<'_>| {
             let results =
                 tx.write_in_order(&batch, |at| sessions.get(&at).map(|session| session.id).or(options.owner()))?;

@@ -12,7 +12,7 @@ use corering_format::block::Op;
 use corering_format::record::OpRef;
 use corering_txn::lock::{Guard, SessionKey};
 
-use super::{Client, Keys};
+use super::{Client, KeyRead, Keys};
 use crate::shard::request::{Program, Reply};
 use crate::shard::tx::check_sizes;
 use crate::shard::{Refused, Request, ShardHandle, Tx};
@@ -110,7 +110,7 @@ impl Client {
     /// Deletes `key`. The result says whether it existed.
     pub fn delete(&self, keyspace: Keyspace, key: &[u8], options: WriteOptions) -> Pending<bool> {
         let owned = key.to_vec();
-        self.run(key, options, move |tx| {
+        self.run_reading(KeyRead::without_value(keyspace, key), options, move |tx| {
             let existed = tx.has(keyspace, &owned)?;
             if existed {
                 tx.delete(keyspace, &owned)?;
@@ -131,8 +131,8 @@ impl Client {
         options: WriteOptions,
     ) -> Pending<PutIf> {
         let (owned_key, owned_value) = (key.to_vec(), value.to_vec());
-        self.run_commit(
-            key,
+        self.run_commit_reading(
+            KeyRead::with_value(keyspace, key),
             options,
             move |tx| tx.put_if(keyspace, &owned_key, &owned_value, &condition, options.expiry, options.owner()),
             |put, commit| match put {
@@ -148,7 +148,9 @@ impl Client {
     /// with [`Error::NotAnInteger`] or [`Error::Overflow`].
     pub fn incr(&self, keyspace: Keyspace, key: &[u8], by: i64, options: WriteOptions) -> Pending<i64> {
         let owned = key.to_vec();
-        self.run(key, options, move |tx| tx.incr(keyspace, &owned, by, options.expiry, options.owner()))
+        self.run_reading(KeyRead::with_value(keyspace, key), options, move |tx| {
+            tx.incr(keyspace, &owned, by, options.expiry, options.owner())
+        })
     }
 
     /// Writes a batch atomically, whichever shards own its keys. The result is the commit number,
@@ -232,11 +234,47 @@ impl Client {
         f: impl FnOnce(&mut Tx<'_>) -> Result<T> + Send + 'static,
         finish: impl FnOnce(T, CommitTs) -> U + Send + 'static,
     ) -> Pending<U> {
+        self.run_on(self.handle_of(key), key, options, f, finish)
+    }
+
+    /// Like [`Client::run`], for an operation that reads its key.
+    #[inline]
+    pub(super) fn run_reading<T: Send + 'static>(
+        &self,
+        read: KeyRead<'_>,
+        options: WriteOptions,
+        f: impl FnOnce(&mut Tx<'_>) -> Result<T> + Send + 'static,
+    ) -> Pending<T> {
+        self.run_commit_reading(read, options, f, |value, _| value)
+    }
+
+    #[inline]
+    fn run_commit_reading<T: Send + 'static, U: Send + 'static>(
+        &self,
+        read: KeyRead<'_>,
+        options: WriteOptions,
+        f: impl FnOnce(&mut Tx<'_>) -> Result<T> + Send + 'static,
+        finish: impl FnOnce(T, CommitTs) -> U + Send + 'static,
+    ) -> Pending<U> {
+        let handle = self.handle_of(read.key);
+        read.preload(handle);
+        self.run_on(handle, read.key, options, f, finish)
+    }
+
+    /// `handle` is the shard of `key`.
+    fn run_on<T: Send + 'static, U: Send + 'static>(
+        &self,
+        handle: &Arc<ShardHandle>,
+        key: &[u8],
+        options: WriteOptions,
+        f: impl FnOnce(&mut Tx<'_>) -> Result<T> + Send + 'static,
+        finish: impl FnOnce(T, CommitTs) -> U + Send + 'static,
+    ) -> Pending<U> {
         let checked = self.check_open().and_then(|()| check_sizes(key, 0));
         if let Err(error) = checked.and_then(|()| self.check_session(options)) {
             return Pending::ready(Err(error));
         }
-        let (handle, level, writer_tag) = (self.handle_of(key), self.level(options), self.writer_tag);
+        let (level, writer_tag) = (self.level(options), self.writer_tag);
         let f = move |tx: &mut Tx<'_>| {
             tx.set_writer_tag(writer_tag);
             f(tx)
@@ -271,6 +309,12 @@ impl Client {
     /// Makes all previously acknowledged writes durable, on every shard.
     pub fn sync(&self) -> Pending<()> {
         self.on_every_shard(|reply| Request::Sync { reply })
+    }
+
+    /// Completes when the shards have executed all requests that they have accepted.
+    #[doc(hidden)]
+    pub fn fence(&self) -> Pending<()> {
+        self.on_every_shard(|reply| Request::Fence { reply })
     }
 
     /// Flushes the memtables and trims the logs.

@@ -30,6 +30,7 @@ use super::gate::GateEvents;
 use super::inbox::Inbox;
 use super::jobs::JobQueue;
 use super::journal::SharedJournal;
+use super::probing::Probing;
 use super::request::{Reply, Request};
 use super::scan_cost::ScanCost;
 use super::stages::Stage;
@@ -61,6 +62,7 @@ pub struct ShardHandle {
     /// The engine is closing this shard.
     pub close: Event,
     pub(crate) jobs: JobQueue,
+    pub(crate) probing: Probing,
     /// The log has data to flush and no flush is in progress.
     flush_wanted: AtomicBool,
     pub journal: Arc<SharedJournal>,
@@ -86,6 +88,7 @@ impl ShardHandle {
             locks: Event::default(),
             close: Event::default(),
             jobs: JobQueue::new(),
+            probing: Probing::default(),
             flush_wanted: AtomicBool::new(false),
             journal,
             journal_wanted: Event::default(),

@@ -38,6 +38,7 @@ mod memtables;
 pub(crate) mod pace;
 mod preallocation;
 pub(crate) mod prepared;
+pub(crate) mod probing;
 pub mod proposals;
 pub(crate) mod range_deletes;
 mod read_priority;

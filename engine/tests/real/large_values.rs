@@ -9,6 +9,7 @@ use corering_engine::check::check_with_key;
 use corering_engine::prelude::*;
 use corering_engine::salvage::salvage;
 use corering_engine::{BackupOptions, Compression, EncryptionKey, Kind, RestoreOptions};
+use corering_format::footer::{FOOTER_LEN, Footer};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const KEYS: u8 = 40;
@@ -142,4 +143,60 @@ fn a_damaged_value_costs_only_its_own_key() {
     engine.compact().unwrap();
     engine.close().unwrap();
     assert!(check_with_key(&db, None, &mut |_| ()).unwrap().is_clean());
+}
+
+#[test]
+fn a_backup_that_has_lost_all_large_values_keeps_the_manifest_version_of_references() {
+    let dir = tempfile::tempdir().unwrap();
+    let [db, backup, restored] = ["db", "backup", "restored"].map(|name| dir.path().join(name));
+    let engine = Engine::open(&db, options(1)).unwrap();
+    engine.client().put(KS, b"large", &value(2, 0), WriteOptions::default()).wait().unwrap();
+    engine.close().unwrap();
+    let (table, at) = find(&db, &value(2, 0)).remove(0);
+    std::fs::File::options().write(true).open(&table).unwrap().write_all_at(b"!", at).unwrap();
+    let mut skipping = BackupOptions::default();
+    skipping.skip_damaged_blocks = true;
+    Engine::open(&db, options(1)).unwrap().backup_with(&backup, skipping).wait().unwrap();
+    restore(&backup, None, &restored, &RestoreOptions::default()).unwrap();
+    let has_values = |(path, _): (PathBuf, u64)| {
+        let bytes = std::fs::read(path).unwrap();
+        let footer = Footer::decode(&bytes[bytes.len() - FOOTER_LEN..], bytes.len() as u64);
+        footer.is_ok_and(|footer| footer.meta.has_values())
+    };
+    assert!(find(&restored, b"").into_iter().any(has_values));
+    let engine = Engine::open(&restored, options(1)).unwrap();
+    assert!(matches!(engine.client().get(KS, b"large"), Err(Error::Corrupt { .. })));
+    assert_eq!(engine.client().get(KS, b"").unwrap(), None);
+    engine.client().delete(KS, b"large", WriteOptions::default()).wait().unwrap();
+    engine.compact().unwrap();
+    engine.close().unwrap();
+    assert!(check_with_key(&restored, None, &mut |_| ()).unwrap().is_clean());
+}
+
+#[test]
+fn an_index_that_is_found_damaged_after_the_open_is_rebuilt() {
+    let key = EncryptionKey::new([7; 32]);
+    for (compression, key) in [(Compression::None, None), (Compression::Lz4, None), (Compression::Lz4, Some(key))] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = Options { compression, encryption_key: key.clone(), ..options(1) };
+        options.limits.index_bytes_at_open = 0;
+        let engine = Engine::open(dir.path(), options.clone()).unwrap();
+        let rows = fill(&engine);
+        engine.close().unwrap();
+        let tables = find(dir.path(), b"");
+        for (path, _) in &tables {
+            // The index and the filter of a small table share the block before its footer.
+            let at = std::fs::metadata(path).unwrap().len() - FOOTER_LEN as u64 - 4096;
+            std::fs::File::options().write(true).open(path).unwrap().write_all_at(&[0xff; 16], at + 20).unwrap();
+        }
+        assert!(!check_with_key(dir.path(), key.as_ref(), &mut |_| ()).unwrap().is_clean());
+        let engine = Engine::open(dir.path(), options).unwrap();
+        assert_has(&engine, &rows);
+        assert!(engine.client().table_damage().is_some());
+        engine.compact().unwrap();
+        assert_has(&engine, &rows);
+        engine.close().unwrap();
+        let report = check_with_key(dir.path(), key.as_ref(), &mut |_| ()).unwrap();
+        assert!(report.is_clean(), "{report}");
+    }
 }

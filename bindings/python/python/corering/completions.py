@@ -128,8 +128,14 @@ class Completions:
         return await self._submit(lambda at: self._send(operation, options, at))
 
     async def _submit(self, send: Callable[[int], int]) -> Result:
-        _, outcome = await self._begin(send)
-        done = await outcome
+        at, outcome = await self._begin(send)
+        try:
+            done = await outcome
+        except asyncio.CancelledError:
+            if at in self._open:
+                # The write goes on, and `close` waits for it.
+                self._open[at] = self._loop.create_future()
+            raise
         if done.error is not None:
             raise done.error
         return done

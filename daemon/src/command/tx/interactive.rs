@@ -33,6 +33,7 @@ const SCAN_DEFAULT: usize = 100;
 const SCAN_MAX: i64 = 100_000;
 /// Number of entries read between yields.
 const SCAN_ENTRIES_PER_YIELD: usize = 128;
+const SCAN_BYTES_PER_YIELD: usize = 1 << 20;
 
 pub(super) const BASE: Flags = Flags::NOSCRIPT.or(Flags::NO_MULTI);
 const FAST: Flags = BASE.or(Flags::FAST);
@@ -337,13 +338,15 @@ async fn scan_and_encode(
     limit: usize,
 ) -> Result<(Vec<u8>, usize), CommandError> {
     let (mut found, mut count) = (Vec::new(), 0);
+    session.client().in_order().await?;
+    session.load_range_start(&range).await?;
     while count < limit {
         let batch_len = SCAN_ENTRIES_PER_YIELD.min(limit - count);
-        let entries = tx.check_open()?.scan_async(range.clone(), batch_len).await?;
+        let (entries, is_full) = tx.check_open()?.scan_page(range.clone(), batch_len, SCAN_BYTES_PER_YIELD)?;
         encode_entries(session, &entries, &mut found)?;
         count += entries.len();
         match entries.into_iter().next_back() {
-            Some(last) if count.is_multiple_of(SCAN_ENTRIES_PER_YIELD) => {
+            Some(last) if is_full => {
                 let from = Bound::Excluded(last.key);
                 if range.reverse { range.upper = from } else { range.lower = from }
             }

@@ -76,7 +76,7 @@ impl Backlog {
         self.changed.notify_all();
     }
 
-    /// Waits until no run is claimed.
+    /// Waits until no compaction has inputs.
     pub async fn wait_for_newer_compactions(&self) {
         self.is_picking.set(true);
         while self.claims.iter().any(|claim| claim.get().is_some()) {

@@ -24,7 +24,7 @@ pub(super) struct BlockCaches {
 
 impl BlockCaches {
     pub fn new(options: &Options, shards: u16) -> BlockCaches {
-        let budget = CacheBudget::new(options.block_cache_bytes(shards)).with_index_bytes(options.index_bytes(shards));
+        let budget = CacheBudget::new(options.block_cache_bytes(shards));
         BlockCaches { budget: Arc::new(budget), hand: Cell::new(0) }
     }
 

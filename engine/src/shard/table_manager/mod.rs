@@ -334,7 +334,7 @@ impl TableManager {
         self.backlog.wait_for_newer_compactions().await;
         let (tables, ring_version) = (self.tables(), self.serving().ring_version);
         let picked =
-            compaction::pick_compaction(&tables, limits).or_else(|| pick_stale_ring_run(&tables, ring_version));
+            compaction::pick_compaction(&tables, limits).or_else(|| pick_run_to_rewrite(&tables, ring_version));
         drop(tables);
         let Some(job) = picked else {
             let collected = self.tidy_value_tables(executor, on_progress).await?;
@@ -502,11 +502,10 @@ impl Drop for ManifestUpdateGuard<'_> {
     }
 }
 
-/// Picks a run that may hold keys that moved to another shard, to rewrite it without them.
-fn pick_stale_ring_run(tables: &TableSet, ring_version: u64) -> Option<CompactionJob> {
+/// Picks a run that may hold keys that moved to another shard, or that has a table without an index.
+fn pick_run_to_rewrite(tables: &TableSet, ring_version: u64) -> Option<CompactionJob> {
     let runs = tables.runs();
-    let has_stale_ring = |run: &Run| run.tables().iter().any(|table| table.meta().ring_version != ring_version);
-    let at = runs.iter().rposition(has_stale_ring)?;
+    let at = runs.iter().rposition(|run| run.needs_rewrite(ring_version))?;
     // After an interrupted incremental compaction, a newer run may hold keys under this run's range
     // tombstones.
     let bottommost = at + 1 == runs.len() && (at == 0 || !may_have_range_tombstones(&runs[at]));

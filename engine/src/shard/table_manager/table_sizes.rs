@@ -3,7 +3,6 @@
 //! Guards: up to that size, a shard's tables fit into its manifest and into its share of the
 //! process's mappings and address space.
 
-use std::io;
 use std::path::Path;
 
 use corering_base::error::{Error, Result};
@@ -21,11 +20,7 @@ const TABLE_SLOTS_MIN: u64 = 56;
 
 /// Fails if a shard with `bytes` of tables has reached its limit.
 pub fn check_size(bytes: u64, bytes_max: u64, dir: &Path) -> Result<()> {
-    if bytes < bytes_max {
-        return Ok(());
-    }
-    let what = format!("the shard has reached its limit of {bytes_max} bytes; delete data, or add shards or nodes");
-    Err(Error::io("write to", dir, io::Error::new(io::ErrorKind::StorageFull, what)))
+    if bytes < bytes_max { Ok(()) } else { Err(Error::size_limit(dir, bytes_max)) }
 }
 
 impl TableManager {
@@ -48,7 +43,7 @@ impl TableManager {
 
     /// The number of tables that the shard can have.
     pub(super) fn table_slots(&self) -> u64 {
-        let entry_len_max = self.tables().tables().map(|table| table.meta().encoded_len()).max().unwrap_or(1);
+        let entry_len_max = self.tables().manifest_entry_len_max().max(1);
         self.share_of(self.home.options.limits.tables)
             .min((MIRROR_PAYLOAD_MAX / entry_len_max) as u64)
             .max(TABLE_SLOTS_MIN)

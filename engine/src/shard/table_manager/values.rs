@@ -79,14 +79,14 @@ impl TableManager {
     /// Rises while writers add garbage faster than the sweep frees it.
     pub(super) fn sweep_lag(&self) -> u32 {
         let Some(Sweep { calm_bytes, .. }) = self.collector.sweep.get() else { return 0 };
-        let percent = self.tables().values().bytes().saturating_sub(calm_bytes) * 100 / calm_bytes.max(1);
+        let percent = self.tables().value_bytes().saturating_sub(calm_bytes) * 100 / calm_bytes.max(1);
         u32::try_from(percent / PERCENT_PER_LAG).unwrap_or(u32::MAX)
     }
 
     /// Starts a sweep if `limits` or the garbage call for one. Returns the limits of the compaction
     /// that precedes it.
     pub(super) async fn plan_sweep(&self, executor: &dyn Executor, limits: CompactionLimits) -> CompactionLimits {
-        let (bytes, surveyed) = (self.tables().values().bytes(), &self.collector.surveyed_bytes);
+        let (bytes, surveyed) = (self.tables().value_bytes(), &self.collector.surveyed_bytes);
         let start = |percent_min, calm_bytes| {
             let sweep = Sweep { after: Default::default(), end_file: self.next_file(), percent_min, calm_bytes };
             self.collector.sweep.set(Some(sweep).filter(|_| bytes > 0));
@@ -154,7 +154,7 @@ impl TableManager {
         };
         self.collector.sweep.set(has_more.then_some(sweep));
         if !has_more {
-            self.collector.surveyed_bytes.update(|surveyed| surveyed.min(tables.values().bytes()));
+            self.collector.surveyed_bytes.update(|surveyed| surveyed.min(tables.value_bytes()));
         }
         Ok(tables)
     }
@@ -186,7 +186,7 @@ impl TableManager {
         let runs: Vec<&Run> = tables.values().runs().collect();
         let is_intact = |run: &Run| !damaged.contains(&position(run).1);
         let ring_version = self.serving().ring_version;
-        let is_stale = |run: &Run| run.tables().iter().any(|table| table.meta().ring_version != ring_version);
+        let is_stale = |run: &Run| run.needs_rewrite(ring_version);
         if let Some(stale) = runs.iter().find(|run| is_stale(run) && is_intact(run)) {
             // The values of moved keys are needed until their references are gone.
             return (!tables.runs().iter().any(is_stale)).then(|| vec![Run::clone(stale)]);
@@ -208,6 +208,7 @@ impl TableManager {
         progress: &Progress<'_>,
     ) -> Result<Option<Vec<LiveValue>>> {
         let table = &run.tables()[0];
+        let percent_min = percent_min.filter(|_| !table.has_rebuilt_index());
         let listed = async {
             let (tables, sampled) = (self.tables(), Arc::clone(table));
             if let Some(percent) = percent_min.filter(|percent| *percent >= TABLE_PERCENT_RECLAIMING) {

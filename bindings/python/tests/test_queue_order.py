@@ -1,0 +1,42 @@
+"""What a completion queue has accepted takes effect, and in order, also while the shards stall."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+
+import corering
+from corering import aio
+
+LARGE = os.urandom(50_000)
+
+
+def test_later_operations_do_not_overtake_a_batch_over_shards(tmp_path: Path) -> None:
+    async def write_batch(db: aio.AsyncDatabase, key: bytes) -> None:
+        async with db.batch() as batch:
+            for suffix in b"abcd":
+                batch.put(key + bytes([suffix]), LARGE if suffix == ord("a") else b"batch")
+
+    async def main() -> None:
+        async with aio.open(tmp_path / "db", shards=2, memory_bytes=32 << 20) as db:
+            for first in range(0, 1_000, 50):
+                keys = [b"%d" % number for number in range(first, first + 50)]
+                await asyncio.gather(*(call for key in keys for call in (write_batch(db, key), db.put(key + b"a", b"later"))))
+                assert await db.multi_get([key + b"a" for key in keys]) == [b"later"] * len(keys)
+            assert db.database.stats().stalls > 0
+
+    asyncio.run(main())
+
+
+def test_close_lets_the_writes_of_cancelled_tasks_take_effect(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with aio.open(tmp_path / "db", shards=2) as db:
+            tasks = [asyncio.ensure_future(db.put(b"%d" % key, LARGE * 2)) for key in range(400)]
+            await asyncio.sleep(0)
+            for task in tasks:
+                task.cancel()
+
+    asyncio.run(main())
+    with corering.open(tmp_path / "db") as db:
+        assert len(db) == 400
