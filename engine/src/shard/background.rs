@@ -25,6 +25,7 @@ use super::bulk_load::ShardLoad;
 use super::core::ShardCore;
 use super::group_commit::GroupCommit;
 use super::handle::ShardHandle;
+use super::memtables::SEALED_MAX;
 use super::pace::Throttle;
 use super::table_manager::TableManager;
 use crate::root::Root;
@@ -176,7 +177,7 @@ pub async fn memtable_flusher(tasks: Rc<ShardTasks>) {
     let handle = &tasks.handle;
     let mut failures = 0;
     loop {
-        match flush_memtables_once(&tasks, failures > 0).await {
+        match or(flush_memtables_once(&tasks, failures > 0), admit_stalled_writers(&tasks)).await {
             Ok(true) => {
                 if failures > 0 {
                     tracing::info!(shard = handle.view.id.0, failures, "memtable flushes succeed again");
@@ -198,6 +199,21 @@ pub async fn memtable_flusher(tasks: Rc<ShardTasks>) {
                 }
                 tasks.executor.sleep(RETRY).await;
             }
+        }
+    }
+}
+
+/// How long stalled writers wait for a flush that reports no progress.
+const STALL_MAX: Duration = Duration::from_millis(10);
+
+/// Runs beside a flush. Its syncs, and its wait for fewer sorted runs, can take hundreds of milliseconds.
+async fn admit_stalled_writers<T>(tasks: &ShardTasks) -> T {
+    let handle = &tasks.handle;
+    loop {
+        handle.memtable_flush.wait().await;
+        if handle.with_core(|core| core.sealed_count()) >= SEALED_MAX {
+            tasks.executor.sleep(STALL_MAX).await;
+            handle.with_core(ShardCore::grant_to_stalled_writers);
         }
     }
 }
@@ -284,11 +300,10 @@ async fn flush_memtables_once(tasks: &ShardTasks, has_failed: bool) -> Result<bo
     off_core(&*tasks.executor, move || root.reserve_ahead_of(last)).await?;
     let memtables: Vec<_> = sealed.iter().rev().map(|s| Arc::clone(&s.memtable)).collect();
     let manager = &tasks.table_manager;
-    manager
-        .wait_for_fewer_runs(&*tasks.executor, || {
-            manager.is_compaction_running() && !handle.with_core(|core| core.has_ended())
-        })
-        .await;
+    // A close does not wait for compactions.
+    let is_serving = || !handle.with_core(|core| core.has_ended());
+    let slowed_pace = || manager.slowed_flush_pace().filter(|_| is_serving());
+    manager.wait_for_fewer_runs(&*tasks.executor, || manager.is_compaction_running() && is_serving()).await;
     let (pace, reported) = (Throttle::new(tasks.clock.monotonic_ns()), Cell::new(0));
     let report_progress = |parts| {
         if reported.replace(parts) != parts {
@@ -297,7 +312,7 @@ async fn flush_memtables_once(tasks: &ShardTasks, has_failed: bool) -> Result<bo
         if help_sort_for_scans(handle) {
             return Duration::ZERO;
         }
-        let flush_pace = || manager.slowed_flush_pace().unwrap_or_else(|| handle.with_core(|core| core.flush_pace()));
+        let flush_pace = || slowed_pace().unwrap_or_else(|| handle.with_core(|core| core.flush_pace()));
         pace.pause_for(tasks.clock.monotonic_ns(), flush_pace)
     };
     let progress = Progress::for_flush(&memtables, &report_progress);
@@ -311,7 +326,7 @@ async fn flush_memtables_once(tasks: &ShardTasks, has_failed: bool) -> Result<bo
     tasks.publish_flush_space();
     handle.preallocate.set();
     handle.pump().set();
-    if let Some(slowed) = manager.slowed_flush_pace() {
+    if let Some(slowed) = slowed_pace() {
         tasks.executor.sleep(pace.last_pause(tasks.clock.monotonic_ns(), slowed)).await;
     }
     Ok(true)

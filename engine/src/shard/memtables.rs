@@ -32,6 +32,8 @@ const WEIGHTS: [u32; SEALED_MAX + 1] = [BACKGROUND_WEIGHT, BACKGROUND_WEIGHT, 50
 /// How far the active memtable may fill ahead of the running flush, in parts of
 /// [`Progress::COMPLETE`].
 const FILL_AHEAD: u32 = Progress::COMPLETE / 8;
+/// Stalled writers get `1 / GRANTS` of the remaining memory at a time.
+const GRANTS: u64 = 256;
 /// The log may always grow to this many segments, however small the memtables are.
 const LOG_SEGMENTS: u64 = 4;
 /// About the time to sort and scan a few full memtables.
@@ -108,12 +110,25 @@ impl ShardCore {
         // at a quarter of their pace instead of waiting for the flush to catch up.
         if parts > self.flush_progress && self.sealed.len() >= SEALED_MAX {
             let step = self.memtable_bytes / u64::from(4 * Progress::COMPLETE);
-            self.granted_bytes =
-                (self.memory.bytes() + step).min(self.memtable_bytes.saturating_add(self.memtable_bytes / 4));
+            self.granted_bytes = (self.memory.bytes() + step).min(self.granted_bytes_max());
         }
         // A retried flush does not lower the limit again.
         self.flush_progress = self.flush_progress.max(parts);
         self.outbox.kick_pump |= self.sealed.len() >= SEALED_MAX;
+    }
+
+    fn granted_bytes_max(&self) -> u64 {
+        self.memtable_bytes.saturating_add(self.memtable_bytes / 4)
+    }
+
+    /// Lets writers use a little of the memory that is left, although the flush has made no progress.
+    pub(super) fn grant_to_stalled_writers(&mut self) {
+        let (used, max) = (self.memory.bytes(), self.granted_bytes_max());
+        if self.sealed.len() >= SEALED_MAX && (self.granted_bytes..max).contains(&used) && !self.exceeds_memory_budget()
+        {
+            self.granted_bytes = used + (max - used).div_ceil(GRANTS);
+            self.outbox.kick_pump = true;
+        }
     }
 
     /// Whether a request waits for the running memtable flush, or soon will.
