@@ -19,7 +19,7 @@ use corering_lsm::file::{Table, TableIdentity};
 use corering_lsm::gap::{coalesce_gaps, describe_lost_keys, gap_runs, write_gaps};
 use corering_lsm::source::Source;
 use corering_lsm::table_set::{Run, TableSet, open_table};
-use corering_lsm::value_gc::{LiveValue, live_values, write_values};
+use corering_lsm::value_gc::{LiveValue, live_values, write_placeholder, write_values};
 use corering_runtime::{Fs, OpenMode};
 
 use super::capture::{Capture, ShardCapture};
@@ -190,7 +190,12 @@ impl BackupWriter<'_> {
             Content::Values(values) => {
                 let (intact, lost): (Vec<_>, Vec<_>) = values.into_iter().partition(|value| value.verify().is_ok());
                 let gaps = coalesce_gaps(lost.iter().map(LiveValue::gap).collect());
-                (Vec::from_iter(write_values(intact, target).await?), gaps)
+                let written = if intact.is_empty() {
+                    write_placeholder(target).await
+                } else {
+                    write_values(intact, target).await
+                };
+                (Vec::from_iter(written?), gaps)
             }
         };
         let mut next_identity = || TableIdentity { db_id, shard, id: next_file() };
