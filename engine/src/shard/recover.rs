@@ -3,6 +3,7 @@
 //! Guards: a shard serves only after all its expected data was found intact. Leftovers of a crash
 //! (SSTables that no manifest lists, an interrupted move of keys) are removed first.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
@@ -18,7 +19,7 @@ use corering_format::record::{ABORT_LEN, encode_abort};
 use corering_runtime::{Clock, Executor, Fs};
 use corering_txn::outcome::AbortFrom;
 use corering_wal::journal_file::JournalContents;
-use corering_wal::log_buffer::{find_slots, is_complete, open_log_buffer};
+use corering_wal::log_buffer::{find_slots, fits_every_slot, is_complete, open_log_buffer};
 use corering_wal::{LogIdentity, LogReport, RecoveredLog, ReplayBounds, SegmentDir, recover};
 
 use super::replay::Replay;
@@ -198,12 +199,15 @@ pub async fn recover_shard(
         let journaled = journal_contents.insert(journaled.await?);
         let log_buffer = open_log_buffer(&env.fs, &paths.log_buffer)?;
         let slots = find_slots(&log_buffer, log_dir.id, env.epoch, end);
-        let bytes_buffered: u64 = slots.iter().map(|slot| slot.payload.len() as u64).sum();
+        let buffered: BTreeMap<_, _> = slots.iter().map(|slot| (slot.lsn, slot.payload.len())).collect();
         let batches = journaled.merge_with_buffer(shard, end, slots);
-        let bytes: u64 = batches.iter().map(|batch| batch.payload.len() as u64).sum();
         // After a process is killed, its log buffer, if it is complete, holds at least everything
-        // that its journal does.
-        let is_journal_later = is_complete(&log_buffer) && bytes > bytes_buffered;
+        // that its journal does, except for records that were too long for a slot.
+        let is_journal_later = is_complete(&log_buffer)
+            && batches.iter().any(|batch| match buffered.get(&batch.lsn) {
+                Some(len) => *len < batch.payload.len(),
+                None => fits_every_slot(&log_buffer, batch),
+            });
         if env.copied.is_some() && is_journal_later {
             return Err(copy_detector::inconsistent_copy_error(env.fs.root().join(&paths.log_buffer)));
         }

@@ -128,6 +128,12 @@ pub fn is_complete(buffer: &[u8]) -> bool {
     !buffer.is_empty() && buffer.len().is_multiple_of(2)
 }
 
+/// Whether a batch was certainly built in a slot of this buffer. A longer one may have had memory of
+/// its own, while the slots still had their initial size.
+pub fn fits_every_slot(buffer: &[u8], batch: &BufferedBatch) -> bool {
+    SLOT_BATCH_AT + BATCH_HEADER_LEN + batch.payload.len() <= buffer.len().min(INITIAL_BUFFER_BYTES) / SLOTS
+}
+
 /// Finds the slots of `epoch` that a log ending at `end` lacks, in LSN order. Every block is
 /// probed, because an earlier open may have used another slot size.
 pub fn find_slots(buffer: &[u8], id: LogIdentity, epoch: Epoch, end: Lsn) -> Vec<BufferedBatch> {
