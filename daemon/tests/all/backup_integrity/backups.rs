@@ -57,6 +57,31 @@ fn a_backup_passes_a_damaged_block_only_on_request_and_names_the_lost_keys() {
 }
 
 #[test]
+fn an_export_that_skips_damage_leaves_out_a_key_that_has_lost_a_page() {
+    let long = format!("{0}MARK{0}", "x".repeat(20_000));
+    for commands in [&[["HSET", "lost", "field"]][..], &[["SETRANGE", "lost", "0"], ["SETRANGE", "lost", "50000"]]] {
+        let home = TestDir::new();
+        let mut server = home.serve("data", &["--compression", "none"]);
+        let mut client = server.client();
+        client.ok("SET kept value");
+        client.ok(&format!("SET padding {}", "y".repeat(8_000)));
+        for command in commands {
+            assert!(!client.call(&[&command[..], &[long.as_str()]].concat()).is_error());
+        }
+        assert!(server.stop().success());
+        let table = home.largest_table("data/shard-0000/tables");
+        let at = std::fs::read(&table).unwrap().windows(4).rposition(|bytes| bytes == b"MARK").unwrap();
+        flip_bit(&table, at as _);
+        let export =
+            |flags: &[&str]| home.run("export", &["rest.rdb"], &[&["--dir", text(&home.path("data"))], flags].concat());
+        assert_eq!(expect_failure(&export(&[])).0, 2);
+        expect_success(&export(&["--skip-damaged-blocks", "yes"]));
+        let file = std::fs::read(home.path("rest.rdb")).unwrap();
+        assert_eq!([b"kept", b"lost"].map(|name| file.windows(4).any(|bytes| bytes == name)), [true, false]);
+    }
+}
+
+#[test]
 fn whatever_reads_all_keys_fails_at_a_damaged_block_unless_told_to_skip_it() {
     let home = TestDir::new();
     make_damaged_database(&home);

@@ -54,9 +54,17 @@ fn for_each_key(client: &Client, snapshot: &Snapshot, mut f: impl FnMut(Key<'_>)
     }
     for keyspace in (0..DATABASES).map(Keyspace) {
         let mut scan = block_on(client.scan_once(snapshot, ScanRange::all(keyspace)))?;
-        while let Some((name, value)) = scan.next_ref()? {
-            if ephemeral.is_empty() || !ephemeral.contains(&entry_key(keyspace, name)) {
-                f(Key { client, snapshot, keyspace, name, value })?;
+        while let Some((name, value)) = scan.next_stored()? {
+            if !ephemeral.is_empty() && ephemeral.contains(&entry_key(keyspace, name)) {
+                continue;
+            }
+            let key = Key { client, snapshot, keyspace, name, value };
+            if value.kind == Kind::PIECES {
+                if let Some(whole) = client.unless_lost(client.get_at(snapshot, keyspace, name))?.flatten() {
+                    f(Key { value: whole.lend(), ..key })?;
+                }
+            } else if !client.skips_damaged_blocks() || client.unless_lost(key.read_all_pages())?.is_some() {
+                f(key)?;
             }
         }
     }
@@ -75,6 +83,19 @@ impl Key<'_> {
     fn open<T>(&self, f: impl FnOnce(&Collection<'_>) -> Result<T, CommandError>) -> Result<T, CommandError> {
         self.client.look_at(self.snapshot, self.name, |view| {
             f(&Collection::open(self.value.bytes, &PagesOf::new(view, self.keyspace, self.name, self.value.bytes))?)
+        })?
+    }
+
+    /// A part of a key cannot be left out once its start is written.
+    fn read_all_pages(&self) -> corering_engine::Result<()> {
+        if !COLLECTION_TYPES.iter().any(|value_type| value_type.kind == self.value.kind) {
+            return Ok(());
+        }
+        self.client.look_at(self.snapshot, self.name, |view| {
+            let pages = PagesOf::new(view, self.keyspace, self.name, self.value.bytes);
+            let collection = Collection::open(self.value.bytes, &pages)?;
+            (0..collection.trees())
+                .try_for_each(|tree| collection.tree(tree)?.walk(0..u64::MAX, Direction::Forward, |_, _| true))
         })?
     }
 
