@@ -39,6 +39,7 @@ pub(crate) struct Db {
     next_request_id: AtomicU64,
     /// Operations of its queues that are held back.
     pub loads: Arc<LoadQueue>,
+    pub has_had_queue: AtomicBool,
 }
 
 pub(crate) struct Embedded {
@@ -61,6 +62,7 @@ impl Db {
             closed: AtomicBool::default(),
             next_request_id: AtomicU64::default(),
             loads: Arc::default(),
+            has_had_queue: AtomicBool::default(),
         }
     }
 
@@ -119,7 +121,7 @@ impl Db {
 
     /// Lets the shards execute what queues have accepted, which a closing shard would refuse.
     fn finish_queued(&self) {
-        let Local(client) = self.client() else { return };
+        let (Local(client), true) = (self.client(), self.has_had_queue.load(Ordering::Relaxed)) else { return };
         // Each operation reports its own outcome, and the close that of the shards.
         let _ = self.loads.started(None).wait();
         while let Err(Error::Busy { .. }) = client.fence().wait() {

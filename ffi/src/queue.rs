@@ -313,7 +313,6 @@ impl Queue {
     /// Counts one more wait.
     fn reserve_wait(&self) -> Result<(), Failure> {
         self.db.check_open()?;
-        self.db.follow_queued();
         if self.shared.update(|open| (open / WAIT < WAITS_MAX).then_some(open + WAIT)) {
             return Ok(());
         }
@@ -604,6 +603,7 @@ pub unsafe extern "C" fn corering_queue_new(
             return Err(Failure::argument(format!("capacity is {capacity}; it must be 1 to {CAPACITY_MAX}")));
         }
         let shared = Arc::new(QueueState::new(capacity)?);
+        db.has_had_queue.store(true, Ordering::Relaxed);
         out.set(object::publish(Object::Queue(Box::new(Queue { db, shared, probing: Probing::default() })))?);
         Ok(CORERING_OK)
     })

@@ -11,7 +11,7 @@ use crate::backend::{Started, either, map_either};
 use crate::db::{Db, corering_db};
 use crate::engine::{NewSession, Pending, SessionId, SessionKey};
 use crate::failure::Failure;
-use crate::fork::writing;
+use crate::fork::{serving, writing};
 use crate::guard::guarded;
 use crate::lock::CORERING_LOCK_NAME_MAX;
 use crate::object::using;
@@ -361,7 +361,7 @@ pub unsafe extern "C" fn corering_session_lost(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(loss).required("loss")?;
-        let db = writing(db)?;
+        let db = serving(db)?;
         let session = read_key(c, session)?;
         let Some(lost) = either!(db.client(), |client| client.take_loss(session, span::timeout(wait_ms)?)?) else {
             return Ok(CORERING_END);

@@ -280,6 +280,7 @@ pub unsafe extern "C" fn corering_queue_get_for_update(
         // is.
         let is_locked = inner.is_keeping(keyspace, &key);
         let lock_key = |_: &_| Ok(if is_locked { Pending::ready(Ok(())) } else { inner.keep(keyspace, &key)? });
+        queue.db().follow_queued();
         queue.submit_wait(user_data, kind, lock_key, {
             let key = key.clone();
             move |granted| {

@@ -116,10 +116,11 @@ async fn run_rest(
         Remaining::Work(mut work, batch_bytes) => {
             let mut loads = 0;
             loop {
-                let is_cold = !session.executor.cold.is_empty();
+                let (is_cold, mut was_paused) = (!session.executor.cold.is_empty(), false);
                 if is_cold {
                     // After an error the command reads for itself: it may not need the failing part.
                     loads = if session.load_cold_ranges().await.is_ok() { loads + 1 } else { usize::MAX };
+                    was_paused = session.shared().pauses.is_active();
                     if !wait_out_pause(session, entry, request).await? {
                         return Ok(());
                     }
@@ -134,6 +135,13 @@ async fn run_rest(
                 if is_cold && session.tracks() {
                     // An invalidation during the wait has ended the tracking of its key.
                     track_reads(session, entry, request, Origin::Queued);
+                }
+                if was_paused && entry.command.flags.has(Flags::WRITE) {
+                    // The work may hold an expiry time that was computed before the pause.
+                    return match start(session, entry, request) {
+                        Started::Finished(outcome) => outcome,
+                        Started::Pending(remaining) => Box::pin(run_rest(session, entry, request, remaining)).await,
+                    };
                 }
                 let (how, started_ns) = ((batch_bytes, OnMiss::after(loads)), start_timer(session));
                 let (progress, busy) = run_work(session, entry, request, &mut work, how, started_ns);

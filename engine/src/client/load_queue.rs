@@ -17,6 +17,7 @@ use crate::shard::probing::Probing;
 
 /// With this many waiting operations the queue is full. They all fit into a shard's inbox.
 const WAITING_MAX: usize = 4096;
+const STARTS_PER_TASK: usize = 256;
 
 /// Set for an operation that later ones could still overtake ([`Pending::has_place`]). It completes
 /// when they no longer can.
@@ -130,6 +131,7 @@ impl LoadQueue {
         if lines.get_mut(&caller).is_none_or(|line| std::mem::replace(&mut line.is_starting, true)) {
             return;
         }
+        let mut started = 0;
         while let Some(line) = lines.get_mut(&caller) {
             let is_ready = line.waiting.front().is_some_and(|next| next.is_ready.load(Ordering::Relaxed));
             let Some(next) = is_ready.then(|| line.waiting.pop_front()).flatten() else {
@@ -140,7 +142,10 @@ impl LoadQueue {
                 break;
             };
             drop(lines);
-            if let Some(placed) = (next.start)(client) {
+            started += 1;
+            // The caller may add operations as fast as they start, so let the thread's other tasks run.
+            let yielded = || (started == STARTS_PER_TASK).then(|| Pending::ready(Ok(())));
+            if let Some(placed) = (next.start)(client).or_else(yielded) {
                 self.hold_until(client, caller, placed);
             }
             self.len.fetch_sub(1, Ordering::Release);

@@ -761,8 +761,8 @@ class AsyncDatabase(Completions):
                     waiting.set_exception(closed_error())
             for at in list(self._cancellable):
                 await self._cancel(at)
-            if self._open:
-                await asyncio.wait(set(self._open.values()))
+            while in_flight := {future for future in self._open.values() if not future.done()}:
+                await asyncio.wait(in_flight)
         self._end()
         if self._owns:
             await in_new_thread(self._db.close)
