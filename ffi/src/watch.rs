@@ -17,7 +17,7 @@ use crate::engine::{
     Change, CommitTs, DeletedRange, Error, Previous, Watch, WatchKeys, WatchOptions, WatchSelection, WatchUpdate, What,
 };
 use crate::failure::Failure;
-use crate::fork::serving;
+use crate::fork::{serving, writing};
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
 use crate::op::{Outcome, corering_op_kind};
@@ -487,7 +487,7 @@ pub unsafe extern "C" fn corering_put_sequential(
     guarded!(|c| {
         let (len_out, version_out) = (c.out(key_len), c.out(version));
         let len_out = len_out.required("key_len")?;
-        let db = serving(db)?;
+        let db = writing(db)?;
         let (prefix, value) = (c.key(prefix, prefix_len)?, c.value(value, value_len)?);
         let key_buffer = c.buffer(key, capacity)?;
         let write = options::write(c, options, &db)?;
