@@ -23,6 +23,7 @@ mod hash_index;
 pub mod inserts;
 pub mod key_counter;
 pub mod lost_keys;
+mod lost_pages;
 #[cfg(test)]
 mod measure;
 pub mod mem_cursor;

@@ -18,7 +18,7 @@ use super::source::Source;
 use super::table_set::Run;
 
 /// Keys read between two yields.
-const YIELD_KEYS: u64 = 256;
+pub(super) const YIELD_KEYS: u64 = 256;
 
 /// The lost keys that a gap table records, or that a damaged table lacks. A damaged table is read
 /// completely.

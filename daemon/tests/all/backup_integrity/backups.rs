@@ -177,6 +177,49 @@ fn the_database_is_intact_again_once_every_lost_key_is_rewritten_or_deleted() {
 }
 
 #[test]
+fn the_database_is_intact_again_once_the_owner_of_a_lost_page_is_gone() {
+    let long = format!("{0}MARK{0}", "x".repeat(20_000));
+    let hash = [["HSET", "lost", "field"]];
+    let string = [["SETRANGE", "lost", "0"], ["SETRANGE", "lost", "50000"]];
+    for (commands, read, remedy) in [
+        (&hash[..], "HGETALL lost", "DEL lost"),
+        (&hash, "HGETALL lost", "FLUSHALL"),
+        (&string, "GET lost", "SET lost new"),
+    ] {
+        let home = TestDir::new();
+        let mut server = home.serve("data", &["--compression", "none"]);
+        let mut client = server.client();
+        for key in ["before", "next"] {
+            (0..4).for_each(|field| _ = client.integer(&format!("HSET {key} {field} {}", "y".repeat(40_000))));
+        }
+        for command in commands {
+            assert!(!client.call(&[&command[..], &[long.as_str()]].concat()).is_error());
+        }
+        compact(&mut client);
+        assert!(server.stop().success());
+        let table = home.largest_table("data/shard-0000/tables");
+        let at = std::fs::read(&table).unwrap().windows(4).position(|bytes| bytes == b"MARK").unwrap();
+        flip_bit(&table, at as u64);
+
+        let mut server = home.serve("data", &[]);
+        let mut client = server.client();
+        // The first compaction makes a gap table, and the second must keep it.
+        for _ in 0..2 {
+            compact(&mut client);
+            assert!(client.cmd(read).is_error(), "{read}");
+            assert_eq!(expect_failure(&home.run("backup", &["data", "image"], &[])).0, 2);
+        }
+        // The block's range reaches back to the last page of the key before.
+        assert!(!client.cmd("DEL before").is_error() && !client.cmd(remedy).is_error());
+        assert!(!client.call(&["HSET", "later", "field", &long]).is_error());
+        compact(&mut client);
+        assert!(expect_success(&home.run("backup", &["data", "image"], &["--json"])).contains(r#""lost_keys":[]"#));
+        assert!(server.stop().success());
+        expect_success(&home.run("check", &["data"], &[]));
+    }
+}
+
+#[test]
 fn an_intact_copy_in_the_earlier_backup_replaces_a_damaged_table() {
     let home = TestDir::new();
     let mut server = home.serve("data", &[]);

@@ -20,7 +20,8 @@ use corering_base::ids::{CommitTs, Keyspace, Kind};
 use corering_format::page::{Generation, PAGES, generation_of, parse_page_key};
 use corering_lsm::Lookup;
 use corering_lsm::block_cache::BlockCache;
-use corering_lsm::table_set::TableSet;
+use corering_lsm::source::Source;
+use corering_lsm::table_set::{Run, TableSet};
 use corering_runtime::OnMiss;
 
 use crate::shard::view::ShardView;
@@ -72,6 +73,16 @@ impl<'a> LivePages<'a> {
             *is_live = self.is_live(owner_keyspace, name, generation).unwrap_or(true);
         }
         *is_live
+    }
+
+    /// All data of the shard, with a compaction's `output` in place of its inputs, `old`.
+    pub fn sources_after(&self, old: &[Run], output: &Run) -> Vec<Source> {
+        let (present, at_start) = (self.view.as_ref().map(|view| view.latest().0), self.tables.borrow());
+        let memtables = present.iter().flat_map(|state| state.sealed.iter().chain([&state.active]));
+        let runs = present.as_ref().map_or(at_start.runs(), |state| state.tables.runs());
+        let id = |run: &Run| run.tables().first().map(|table| table.meta().id);
+        let newer = runs.iter().filter(|run| !old.iter().any(|input| id(input) == id(run)));
+        memtables.cloned().map(Source::Memtable).chain(newer.chain([output]).cloned().map(Source::Run)).collect()
     }
 
     fn is_live(&self, keyspace: Keyspace, key: &[u8], generation: Generation) -> Result<bool> {

@@ -414,7 +414,8 @@ impl TableManager {
         let request = RunRequest { progress, ..self.run_request(&sources, &retention, ring_version) };
         let WrittenRun { run, values, gaps, dropped_tombstones, .. } = self.write_run(executor, request).await?;
         let GapRuns { open: gaps, closed } = if job.bottommost {
-            close_gaps(&**executor, &run, gaps, snapshots.first().copied().unwrap_or(CommitTs::MAX)).await?
+            let gaps = close_gaps(&**executor, &run, gaps, snapshots.first().copied().unwrap_or(CommitTs::MAX)).await?;
+            gaps.close_lost_pages(&**executor, &pages.sources_after(&old, &run)).await?
         } else {
             GapRuns { open: gaps, closed: Vec::new() }
         };

@@ -1,0 +1,70 @@
+//! Decides when the pages of a damaged block belong to no collection any more, so that its gap table
+//! can be dropped. Users cannot write or delete a page, as they can another lost key.
+//!
+//! Guards: a gap stays while any stored version of a collection could have a page in it.
+//! Does not: drop a gap that also has other keys than pages.
+
+use std::sync::Arc;
+
+use corering_base::error::Result;
+use corering_base::ids::{Keyspace, Kind};
+use corering_format::block::{EntryRef, Op};
+use corering_format::page::{PAGES, generation_of, page_key};
+use corering_runtime::Executor;
+
+use super::file::Table;
+use super::gap::{Gap, gap_runs};
+use super::lost_keys::{GapRuns, YIELD_KEYS};
+use super::source::Source;
+use super::table_set::Run;
+
+impl GapRuns {
+    /// Closes the gaps of a bottommost compaction whose pages nobody needs. `sources` is all data of
+    /// the shard, with the compaction's output in place of its inputs. They are read completely, but
+    /// only while a page is lost.
+    pub async fn close_lost_pages(self, executor: &dyn Executor, sources: &[Source]) -> Result<GapRuns> {
+        let (mut unused, mut open): (Vec<(Gap, Arc<Table>)>, Vec<Arc<Table>>) = (Vec::new(), Vec::new());
+        for table in self.open.iter().flat_map(Run::tables).cloned() {
+            match Gap::from_block(&table, 0)? {
+                Some(gap) if gap.lower.0 == PAGES && gap.upper.0 == PAGES => unused.push((gap, table)),
+                _ => open.push(table),
+            }
+        }
+        let mut read = 0_u64;
+        for source in sources {
+            if unused.is_empty() {
+                break;
+            }
+            let mut cursor = source.cursor()?;
+            // The pages of a collection whose own key is lost cannot be reached.
+            cursor.skip_damaged_blocks();
+            cursor.seek(Keyspace(0), &[])?;
+            while let Some(entry) = cursor.entry().filter(|_| !unused.is_empty()) {
+                if entry.keyspace == PAGES {
+                    cursor.seek(Keyspace(PAGES.0 + 1), &[])?;
+                    continue;
+                }
+                if let Some([first, last]) = page_range(&entry) {
+                    let is_used = |(gap, _): &mut (Gap, Arc<Table>)| first <= gap.upper.1 && last >= gap.lower.1;
+                    open.extend(unused.extract_if(.., is_used).map(|(_, table)| table));
+                }
+                if !cursor.next_version()? {
+                    cursor.next_key()?;
+                }
+                read += 1;
+                if read.is_multiple_of(YIELD_KEYS) {
+                    executor.yield_now().await;
+                }
+            }
+        }
+        let closed = gap_runs(unused.into_iter().map(|(_, table)| table).collect());
+        Ok(GapRuns { open: gap_runs(open), closed: [self.closed, closed].concat() })
+    }
+}
+
+/// The first and last key that a page of the entry can have, if it is a collection or a long string.
+fn page_range(entry: &EntryRef<'_>) -> Option<[Vec<u8>; 2]> {
+    let Op::Put { kind, value, .. } = entry.op else { return None };
+    let generation = generation_of(value).filter(|_| kind >= Kind::FIRST_COLLECTION)?;
+    Some([0, u64::MAX].map(|number| page_key(entry.keyspace, entry.key, generation, number)))
+}
