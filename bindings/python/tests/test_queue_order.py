@@ -7,17 +7,19 @@ import os
 from pathlib import Path
 
 import corering
+import pytest
 from corering import aio
 
 LARGE = os.urandom(50_000)
 
 
-def test_later_operations_do_not_overtake_a_batch_over_shards(tmp_path: Path) -> None:
-    async def write_batch(db: aio.AsyncDatabase, key: bytes) -> None:
-        async with db.batch() as batch:
-            for suffix in b"abcd":
-                batch.put(key + bytes([suffix]), LARGE if suffix == ord("a") else b"batch")
+async def write_batch(db: aio.AsyncDatabase, key: bytes) -> None:
+    async with db.batch() as batch:
+        for suffix in b"abcd":
+            batch.put(key + bytes([suffix]), LARGE if suffix == ord("a") else b"batch")
 
+
+def test_later_operations_do_not_overtake_a_batch_over_shards(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.open(tmp_path / "db", shards=2, memory_bytes=32 << 20) as db:
             for first in range(0, 1_000, 50):
@@ -25,6 +27,23 @@ def test_later_operations_do_not_overtake_a_batch_over_shards(tmp_path: Path) ->
                 await asyncio.gather(*(call for key in keys for call in (write_batch(db, key), db.put(key + b"a", b"later"))))
                 assert await db.multi_get([key + b"a" for key in keys]) == [b"later"] * len(keys)
             assert db.database.stats().stalls > 0
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_sequential", [False, True])
+def test_a_blocking_write_follows_the_queued_operations_of_its_thread(tmp_path: Path, is_sequential: bool) -> None:
+    async def main() -> None:
+        async with aio.open(tmp_path / "db", shards=2, memory_bytes=32 << 20) as db:
+            for first in range(0, 1_000, 50):
+                keys = [b"%d" % number for number in range(first, first + 50)]
+                batches = [asyncio.ensure_future(write_batch(db, key)) for key in keys]
+                for _ in range(3):
+                    await asyncio.sleep(0)
+                version = db.database.put_sequential(b"last", b"")[1] if is_sequential else db.database.put(b"last", b"")
+                await asyncio.gather(*batches)
+                written = [db.database.get_value(key + b"a") for key in keys]
+                assert all(value is not None and value.version < version for value in written)
 
     asyncio.run(main())
 
