@@ -17,7 +17,7 @@ import corering
 import corering.aio
 import pytest
 
-from .backends import Server, cluster, tool, until
+from .backends import Server, cluster, grown, tool, until
 
 
 @pytest.fixture
@@ -39,6 +39,20 @@ def test_redis_clients_see_the_same_keys_and_not_the_directory(server: Server, t
             corering.open(server.url)
         with pytest.raises(ValueError):
             db.put(b"k", b"", keyspace=0xFE00)
+
+
+@pytest.mark.parametrize("is_grown", [False, True])
+def test_a_multi_get_beyond_the_servers_reply_memory_is_refused(tmp_path: Path, is_grown: bool) -> None:
+    with grown(tmp_path / "db") if is_grown else contextlib.closing(Server(tmp_path / "db")) as server:
+        server.command("CONFIG", "SET", "reply-memory-max", "1mb")
+        with corering.connect(server.url) as db:
+            keys, value = [b"%d" % number for number in range(30)], b"v" * 100_000
+            db.update(dict.fromkeys(keys, value) | {b"long": value * 20})
+            for source in (db, db.snapshot()):
+                with pytest.raises(corering.BatchTooLargeError, match="reply-memory-max"):
+                    source.multi_get(keys)
+                assert source.multi_get(keys[:10]) == [value] * 10
+                assert source.multi_get([b"long"]) == [value * 20]
 
 
 def test_a_login_comes_from_the_options_the_url_or_the_environment(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ use crate::engine::wire::Wire;
 use crate::engine::{Estimate, Keyspace, ScanRange, Value};
 use crate::protocol::{CursorOptions, GroupVersion, PAGE_BYTES, TxOp, Versions};
 use crate::routing::slot_of_range;
-use crate::server::session::{RESULT_BYTES_MAX, too_large};
+use crate::server::session::check_room;
 use crate::{Error, Result};
 
 impl Span {
@@ -87,13 +87,14 @@ impl Span {
     }
 
     pub async fn get(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
-        Ok(self.multi_get(keyspace, &[key]).await?.remove(0))
+        Ok(self.multi_get(keyspace, &[key], usize::MAX).await?.remove(0))
     }
 
     pub fn multi_get<'a>(
         &'a mut self,
         keyspace: Keyspace,
         keys: &'a [&[u8]],
+        bytes_max: usize,
     ) -> LocalFuture<'a, Result<Vec<Option<Value>>>> {
         Box::pin(async move {
             let (mut left, mut values, mut bytes) = (BTreeMap::<_, VecDeque<usize>>::new(), vec![None; keys.len()], 0);
@@ -108,12 +109,10 @@ impl Span {
                 }));
                 for (positions, page) in left.values_mut().zip(self.read::<Vec<Option<Value>>>(&steps).await?) {
                     for value in page {
+                        check_room(bytes, bytes_max)?;
                         bytes += value.as_ref().map_or(0, |value| value.bytes.len());
                         values[positions.pop_front().ok_or_else(Error::malformed)?] = value;
                     }
-                }
-                if bytes > RESULT_BYTES_MAX {
-                    return Err(too_large(bytes));
                 }
                 left.retain(|_, positions| !positions.is_empty());
             }

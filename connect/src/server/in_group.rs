@@ -168,7 +168,8 @@ impl Session {
     async fn attempt_other(&self, group: &Group, header: Header, request: Request<'_>, retries: &Retries) -> Encoded {
         match request {
             Request::MultiGet { keyspace, keys, .. } if !keys.iter().all(|key| self.owns_key(key)) => {
-                let found = self.own_span(group, retries.is_starving())?.multi_get(keyspace, &keys).await?;
+                let mut span = self.own_span(group, retries.is_starving())?;
+                let found = span.multi_get(keyspace, &keys, self.host.reply_bytes_max()).await?;
                 encoded(self.admit_values(&keys, found)?)
             }
             Request::Snapshot { .. } => self.snapshot_of_all(group, header).await,

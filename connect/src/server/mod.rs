@@ -76,6 +76,11 @@ pub trait Host {
         FRAME_BYTES_MAX
     }
 
+    /// The size beyond which a multi-get is refused.
+    fn reply_bytes_max(&self) -> usize {
+        FRAME_BYTES_MAX
+    }
+
     /// Whether the connection may go on. Asked before calls start and before replies are sent.
     fn is_serving(&self) -> bool {
         true

@@ -169,7 +169,7 @@ impl Session {
             Request::Get { keyspace, key, .. } => encoded(self.admit_value(key, span.get(keyspace, key).await?)?),
             Request::KindOf { keyspace, key, .. } => encoded(span.get(keyspace, key).await?.map(|value| value.kind)),
             Request::MultiGet { keyspace, keys, .. } => {
-                encoded(self.admit_values(&keys, span.multi_get(keyspace, &keys).await?)?)
+                encoded(self.admit_values(&keys, span.multi_get(keyspace, &keys, self.host.reply_bytes_max()).await?)?)
             }
             Request::Count { options, limit, .. } => encoded(span.count(options, limit).await?),
             Request::Estimate { range, .. } if open.is_snapshot => encoded(span.estimate(range).await?),

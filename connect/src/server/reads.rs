@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_lite::future::or;
 
 use super::HostKind;
-use super::session::{Encoded, RESULT_BYTES_MAX, Session, encoded, too_large};
+use super::session::{Encoded, Session, check_room, encoded};
 use crate::engine::runtime::Executor;
 use crate::engine::wire::Wire;
 use crate::engine::{
@@ -57,7 +57,7 @@ impl View<'_> {
             }
             View::Snapshot(..) | View::Transaction(_) => self,
         };
-        let mut out = (keys.len() as u32).to_wire();
+        let (mut out, max) = ((keys.len() as u32).to_wire(), session.host.reply_bytes_max());
         for (at, key) in keys.iter().enumerate() {
             let value = match (view.read(keyspace, key, OnMiss::Fail), view) {
                 (Err(error), View::Snapshot(client, _)) if ColdRange::of(&error).is_some() => {
@@ -68,10 +68,8 @@ impl View<'_> {
                 }
                 (value, _) => value?,
             };
+            check_room(out.len(), max)?;
             session.admit_value(key, value)?.encode(&mut out);
-            if out.len() > RESULT_BYTES_MAX {
-                return Err(too_large(out.len()));
-            }
         }
         Ok(out)
     }

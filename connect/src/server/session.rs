@@ -25,7 +25,7 @@ use crate::{Error, Result};
 const CALLS_MAX: usize = 1 << 17;
 const OBJECTS_MAX: usize = 1 << 16;
 const THREADS_MAX: usize = 8;
-pub const RESULT_BYTES_MAX: usize = FRAME_BYTES_MAX - 64;
+const RESULT_BYTES_MAX: usize = FRAME_BYTES_MAX - 64;
 
 /// An encoded result.
 pub type Encoded = Result<Vec<u8>>;
@@ -34,7 +34,20 @@ pub fn encoded<'a>(result: impl Wire<'a>) -> Encoded {
     Ok(result.to_wire())
 }
 
-pub fn too_large(bytes: usize) -> Error {
+/// Fails if a multi-get that has collected `bytes` may not add another value.
+pub fn check_room(bytes: usize, max: usize) -> Result<()> {
+    match bytes {
+        _ if bytes > RESULT_BYTES_MAX => Err(too_large(bytes)),
+        _ if bytes > max => {
+            let message =
+                format!("the values have more than {max} bytes, the server's reply-memory-max; get fewer at a time");
+            Err(Error::new(CORERING_ERROR_BATCH_TOO_LARGE, message))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn too_large(bytes: usize) -> Error {
     engine::Error::BatchTooLarge { bytes: bytes as u64, max: RESULT_BYTES_MAX as u64 }.into()
 }
 

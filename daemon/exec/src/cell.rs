@@ -25,16 +25,6 @@ pub enum Response {
 }
 
 impl Response {
-    /// Wraps an encoded reply. Gives an error response if it is longer than `max` bytes.
-    pub fn encoded(bytes: Vec<u8>, max: u64) -> Response {
-        if bytes.len() as u64 <= max {
-            return Response::Raw(bytes);
-        }
-        Response::Failed(CommandError::text(format!(
-            "ERR the reply would be longer than {max} bytes (client-output-buffer-limit); ask for less at a time"
-        )))
-    }
-
     /// Encodes the response in `form`.
     pub fn to_raw(self, form: ReplyFormat) -> Vec<u8> {
         let mut bytes = Vec::new();

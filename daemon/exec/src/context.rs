@@ -7,6 +7,7 @@ use corering_resp::{Protocol, ReplyFormat};
 
 use super::cursors::Cursors;
 use super::receipts::ReceiptOrder;
+use super::reply_limits::ReplyLimits;
 use super::services::KeyspaceServices;
 use crate::config::Settings;
 
@@ -62,12 +63,9 @@ impl CommandContext {
         WriteOptions { durability: Some(self.settings.durability), expiry, session: None }
     }
 
-    /// Maximum size of one reply, in bytes.
-    pub fn reply_bytes_max(&self) -> u64 {
-        match self.settings.client_output_buffer_limit.hard_bytes {
-            0 => u64::MAX,
-            max => max,
-        }
+    #[inline]
+    pub fn reply_limits(&self) -> ReplyLimits {
+        ReplyLimits::of(&self.settings)
     }
 
     pub fn wall_ms(&self) -> u64 {

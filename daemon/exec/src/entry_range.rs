@@ -67,13 +67,32 @@ impl ReplyShape {
         },
     };
 
+    /// Writes the entries. It stops early only if the reply is truncated.
     pub fn write(self, collection: &Collection<'_>, range: &EntryRange, reply: &mut Reply<'_>) -> CommandResult {
         let tree = collection.tree(range.tree)?;
         tree.walk(range.ranks.clone(), range.direction, |key, value| {
             (self.entry)(reply, key, value);
-            true
+            !reply.is_truncated()
         })?;
         Ok(())
+    }
+
+    /// Writes the first entries, until they have `bytes`. Returns their number, which is at least one
+    /// unless the range is empty.
+    pub fn write_first(
+        self,
+        collection: &Collection<'_>,
+        range: &EntryRange,
+        bytes: usize,
+        reply: &mut Reply<'_>,
+    ) -> Result<u64, CommandError> {
+        let (mut count, mut written) = (0, 0);
+        collection.tree(range.tree)?.walk(range.ranks.clone(), range.direction, |key, value| {
+            (self.entry)(reply, key, value);
+            (count, written) = (count + 1, written + key.len() + value.len());
+            written < bytes
+        })?;
+        Ok(count)
     }
 }
 

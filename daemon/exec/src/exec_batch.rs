@@ -97,7 +97,7 @@ impl CommandContext {
             let receipt = self.receipt.map(|order| {
                 (order, Vec::from_iter(results.iter().map(|result| Some(order.encode_exec_result(result.as_ref()?)))))
             });
-            let (services, notifies) = (Arc::clone(&self.services), self.notifies());
+            let (services, notifies, limits) = (Arc::clone(&self.services), self.notifies(), self.reply_limits());
             let mut keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
             let extra_keys = services.blocked_clients.extra_keys(self.keyspace(), &keys);
             keys.extend(extra_keys.iter().map(|key| &**key));
@@ -112,12 +112,17 @@ impl CommandContext {
                     }
                 }
                 let (mut op_responses, mut notifications) = (Vec::with_capacity(ops.len()), Vec::new());
+                let mut budget = limits.budget();
                 for (at, op) in ops.iter_mut().enumerate() {
                     let (response, more) = op(tx)?;
                     if let Some(error) = rollback_error(&response) {
                         return Err(error);
                     }
-                    if is_all_or_nothing && let Response::Failed(error) = response {
+                    let refusal = match &response {
+                        Response::Failed(error) if is_all_or_nothing => Some(error.clone()),
+                        response => budget.spend_on_exec(response).err(),
+                    };
+                    if let Some(error) = refusal {
                         drop(tx.take_draft());
                         return Ok(Err(error));
                     }

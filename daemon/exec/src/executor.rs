@@ -37,6 +37,8 @@ pub const READS_PER_YIELD: usize = 128;
 const PROBED_BYTES_MAX: usize = 4 << 20;
 /// Number of collection entries to reply between yields.
 pub const ENTRIES_PER_YIELD: u64 = 512;
+/// Bytes of a long reply that are written between yields.
+pub const CHUNK_BYTES: usize = 1 << 20;
 
 pub struct CommandExecutor {
     pub ctx: CommandContext,
@@ -355,7 +357,8 @@ impl CommandExecutor {
         on_miss: OnMiss,
     ) -> Result<bool, CommandError> {
         let RangeRead { value_type, find, shape, .. } = *entries;
-        self.inspect_in_place(key, on_miss, |found, reply| {
+        let before = self.context_and_buffer().1.len();
+        let is_complete = self.inspect_in_place(key, on_miss, |found, reply| {
             found.with_collection(value_type, |collection| {
                 let range = find(collection, request)?;
                 // Fields that expire during the reply would be missing after its header has
@@ -365,9 +368,17 @@ impl CommandExecutor {
                     return Ok(false);
                 }
                 (shape.header)(reply, range.len());
-                shape.write(collection, &range, reply).map(|()| true)
+                if may_shrink {
+                    return shape.write(collection, &range, reply).map(|()| true);
+                }
+                // Half of the smallest `reply-memory-max`, which must not apply to a reply that can be streamed.
+                Ok(shape.write_first(collection, &range, CHUNK_BYTES / 2, reply)? == range.len() as u64)
             })
-        })
+        })?;
+        if !is_complete {
+            self.context_and_buffer().1.truncate(before);
+        }
+        Ok(is_complete)
     }
 
     /// Reads a key's value on the calling thread and lets `f` write the reply.
@@ -389,10 +400,10 @@ impl CommandExecutor {
     ) -> Result<T, CommandError> {
         let (ctx, buffer) = self.context_and_buffer();
         let (CommandContext { client, keyspace, .. }, form) = (ctx, ctx.form());
-        let before = buffer.len();
+        let (before, limits) = (buffer.len(), ctx.reply_limits().memory_only());
         let looked = client.reads(on_miss).look(key, |view| {
             let found = KeyView::new(view, *keyspace, key)?;
-            Ok::<_, CommandError>((found.value.is_some(), f(&found, &mut Reply::new(buffer, form))))
+            Ok::<_, CommandError>((found.value.is_some(), limits.write(buffer, form, |reply| f(&found, reply))))
         });
         if !matches!(looked, Ok(Ok((_, Ok(_))))) {
             buffer.truncate(before);

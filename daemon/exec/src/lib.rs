@@ -36,6 +36,7 @@ pub mod lookups;
 pub mod operation;
 pub mod output;
 pub mod receipts;
+pub mod reply_limits;
 pub mod scan;
 pub mod sequencer;
 pub mod service_call;

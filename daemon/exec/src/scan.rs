@@ -49,19 +49,19 @@ pub trait KeyScan: Send {
 }
 
 pub fn visitor_op<K: AsRef<[u8]>>(mut visitor: Box<dyn KeyVisitor>, keys: &[K], ctx: &CommandContext) -> Operation {
-    let (keyspace, form, max): (Keyspace, _, _) = (ctx.keyspace(), ctx.form(), ctx.reply_bytes_max());
+    let (keyspace, form, limits) = (ctx.keyspace(), ctx.form(), ctx.reply_limits());
     let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.as_ref().to_vec()).collect();
     Box::new(move |tx| {
-        let mut bytes = Vec::new();
-        let mut reply = Reply::new(&mut bytes, form);
-        visitor.begin(keys.len(), &mut reply);
-        for key in &keys {
-            if let Err(error) = visitor.visit(&KeyView::new(tx, keyspace, key)?, &mut reply) {
-                return lift_engine_error(Err(error));
-            }
+        let response = limits.respond(form, |reply| {
+            visitor.begin(keys.len(), reply);
+            keys.iter().try_for_each(|key| visitor.visit(&KeyView::new(tx, keyspace, key)?, reply))?;
+            visitor.end(reply);
+            Ok(())
+        });
+        match response {
+            Response::Failed(error) => lift_engine_error(Err(error)),
+            response => Ok((response, Vec::new())),
         }
-        visitor.end(&mut reply);
-        Ok((Response::encoded(bytes, max), Vec::new()))
     })
 }
 

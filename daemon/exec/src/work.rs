@@ -377,11 +377,10 @@ fn inspect_op(
     ctx: &CommandContext,
     mut f: impl FnMut(&KeyView<'_>, &mut Reply<'_>) -> CommandResult + Send + 'static,
 ) -> Operation {
-    let (keyspace, form, max) = (ctx.keyspace(), ctx.form(), ctx.reply_bytes_max());
+    let (keyspace, form, limits) = (ctx.keyspace(), ctx.form(), ctx.reply_limits());
     Box::new(move |tx| {
-        let mut bytes = Vec::new();
-        let outcome = f(&KeyView::new(tx, keyspace, &key)?, &mut Reply::new(&mut bytes, form));
-        Ok((outcome.map_or_else(Response::Failed, |()| Response::encoded(bytes, max)), Vec::new()))
+        let found = KeyView::new(tx, keyspace, &key)?;
+        Ok((limits.respond(form, |reply| f(&found, reply)), Vec::new()))
     })
 }
 

@@ -1,7 +1,7 @@
 //! Encodes replies in RESP2 or RESP3, whichever the client chose.
 //!
-//! Guards: every writer appends exactly one well-formed element; an error's text cannot break out
-//! of its line.
+//! Guards: every writer of an unbounded reply appends exactly one well-formed element; an error's
+//! text cannot break out of its line.
 
 /// The protocol version of one connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -78,11 +78,37 @@ fn uses_fixed_notation(scientific: &str) -> bool {
 pub struct Reply<'a> {
     out: &'a mut Vec<u8>,
     form: ReplyFormat,
+    /// Strings are dropped once the buffer is longer than this.
+    len_max: usize,
+    is_truncated: bool,
 }
 
 impl<'a> Reply<'a> {
     pub fn new(out: &'a mut Vec<u8>, form: impl Into<ReplyFormat>) -> Reply<'a> {
-        Reply { out, form: form.into() }
+        Reply { out, form: form.into(), len_max: usize::MAX, is_truncated: false }
+    }
+
+    /// A writer that drops further strings once it has written more than `bytes`. The caller must
+    /// discard a reply that [`Reply::is_truncated`].
+    #[inline]
+    pub fn bounded(out: &'a mut Vec<u8>, form: ReplyFormat, bytes: u64) -> Reply<'a> {
+        let len_max = out.len().saturating_add(usize::try_from(bytes).unwrap_or(usize::MAX));
+        Reply { out, form, len_max, is_truncated: false }
+    }
+
+    pub fn is_truncated(&self) -> bool {
+        self.is_truncated
+    }
+
+    /// Whether the next string would be dropped.
+    #[inline]
+    pub fn is_full(&self) -> bool {
+        self.out.len() > self.len_max
+    }
+
+    /// The bytes that it may write before it is full.
+    pub fn room(&self) -> usize {
+        self.len_max.saturating_sub(self.out.len())
     }
 
     pub fn protocol(&self) -> Protocol {
@@ -125,6 +151,10 @@ impl<'a> Reply<'a> {
 
     #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {
+        if self.is_full() {
+            self.is_truncated = true;
+            return;
+        }
         self.out.reserve(bytes.len() + 24);
         self.header(b'$', bytes.len() as i64);
         self.out.extend_from_slice(bytes);

@@ -185,6 +185,10 @@ impl Host for Caller {
         self.shared.services.settings().request_limits(true).stored_request_len
     }
 
+    fn reply_bytes_max(&self) -> usize {
+        usize::try_from(self.shared.services.settings().reply_memory_max).unwrap_or(usize::MAX)
+    }
+
     fn is_serving(&self) -> bool {
         let (shared, mut login) = (&self.shared, self.login.borrow_mut());
         if login.is_outdated(&shared.accounts)

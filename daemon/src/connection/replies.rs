@@ -62,11 +62,6 @@ impl Session {
         self.take_messages(usize::MAX);
     }
 
-    /// Maximum size of one reply, in bytes.
-    pub fn reply_bytes_max(&self) -> u64 {
-        self.executor.ctx.reply_bytes_max()
-    }
-
     pub fn is_output_full(&self) -> bool {
         self.executor.output.is_full()
     }

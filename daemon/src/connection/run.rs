@@ -11,7 +11,7 @@ use corering_exec::blocked_clients::{BlockRequest, WaitGuard, WaitOutcome};
 use corering_exec::cell::Response;
 use corering_exec::entry_range::EntryRange;
 use corering_exec::errors::{CommandError, CommandResult};
-use corering_exec::executor::{CommandExecutor, ENTRIES_PER_YIELD, READS_PER_YIELD};
+use corering_exec::executor::{CHUNK_BYTES, CommandExecutor, ENTRIES_PER_YIELD, READS_PER_YIELD};
 use corering_exec::key_view::{KeyView, STREAM};
 use corering_exec::operation::lift_engine_error;
 use corering_exec::scan::{KeyScan, KeyVisitor};
@@ -25,8 +25,6 @@ use futures_lite::future;
 use super::session::Session;
 use super::tracking;
 
-/// Chunk size for writing a long response.
-const CHUNK_BYTES: usize = 1 << 20;
 /// Number of entries to read between yields when they are not written to the reply.
 const ENTRIES_READ_PER_YIELD: u64 = 4 * ENTRIES_PER_YIELD;
 
@@ -181,19 +179,22 @@ impl Session {
         }
         (shape.header)(&mut self.reply(), remaining.len());
         while !remaining.is_empty() {
-            let (chunk, rest) = remaining.split(ENTRIES_PER_YIELD);
+            let (chunk, _) = remaining.split(ENTRIES_PER_YIELD);
             let client = self.client().clone();
             let mut reply = self.reply();
             let written = client.look_at(&snapshot, key, |view| {
-                KeyView::new(view, keyspace, key)?
-                    .with_collection(value_type, |collection| shape.write(collection, &chunk, &mut reply))
+                KeyView::new(view, keyspace, key)?.with_collection(value_type, |collection| {
+                    shape.write_first(collection, &chunk, CHUNK_BYTES, &mut reply)
+                })
             });
-            if let Err(error) = written.map_err(CommandError::from).and_then(|written| written) {
-                self.abandon_reply(&error);
-                return Ok(());
+            match written.map_err(CommandError::from).flatten() {
+                Ok(count @ 1..) => remaining = remaining.split(count).1,
+                failed => {
+                    self.abandon_reply(&failed.err().unwrap_or(CommandError::NO_SUCH_KEY));
+                    return Ok(());
+                }
             }
             self.flush_and_yield().await?;
-            remaining = rest;
         }
         Ok(())
     }

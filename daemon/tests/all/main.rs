@@ -59,6 +59,7 @@ mod pipelines;
 mod pubsub;
 mod references;
 mod released;
+mod reply_limits;
 mod scripts;
 mod services;
 mod settings;

@@ -17,7 +17,7 @@ fn anonymous_bytes(pid: u32) -> usize {
 }
 
 /// Returns the peak growth of the server's anonymous memory while `work` runs, in MiB.
-fn peak_growth_mib(server: &Server, work: impl FnOnce()) -> usize {
+pub fn peak_growth_mib(server: &Server, work: impl FnOnce()) -> usize {
     let (pid, is_done) = (server.pid(), AtomicBool::new(false));
     let before = anonymous_bytes(pid);
     let sample = || {

@@ -13,6 +13,7 @@ use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::{CollectionType, STREAM};
+use corering_exec::reply_limits::ReplyLimits;
 use corering_exec::wait::{BlockingPop, Consumer, Pop, PopResult, ReadyKey, WaitDeadline};
 use corering_exec::work::{Work, WorkResult};
 use corering_resp::{Reply, ReplyFormat, Request, parse_float};
@@ -67,7 +68,12 @@ pub trait PopEnd: Copy + Send + 'static {
 
     fn parse(arg: &[u8]) -> Result<Self, CommandError>;
     /// Pops up to `count` entries.
-    fn pop_entries(self, cell: &mut KeyCell<'_, '_>, count: u64) -> Result<Self::Popped, CommandError>;
+    fn pop_entries(
+        self,
+        cell: &mut KeyCell<'_, '_>,
+        count: u64,
+        limits: ReplyLimits,
+    ) -> Result<Self::Popped, CommandError>;
     /// Writes the reply of BLPOP and BZPOPMIN.
     fn reply_one(reply: &mut Reply<'_>, key: &[u8], popped: &Self::Popped);
     /// Writes the reply of LMPOP and ZMPOP.
@@ -82,14 +88,14 @@ fn pop_first_non_empty<E: PopEnd>(
     write_reply: fn(&mut Reply<'_>, &[u8], &E::Popped),
 ) -> impl FnMut(&mut Tx<'_>, ReadyKey<'_>) -> Result<PopResult, CommandError> + Clone + Send + use<E> {
     let (keyspace, services, form) = (ctx.keyspace(), Arc::clone(ctx.services()), ctx.form());
-    let owned_keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
+    let (owned_keys, limits) = (Vec::from_iter(keys.iter().map(|key| key.to_vec())), ctx.reply_limits());
     move |tx, ready_key| {
         for key in owned_keys.iter().filter(|key| ready_key.is_none_or(|ready_key| ready_key == *key)) {
             let mut cell = KeyCell::new(tx, keyspace, key, services.notifies());
             if cell.get()?.is_none() {
                 continue;
             }
-            let popped = end.pop_entries(&mut cell, count)?;
+            let popped = end.pop_entries(&mut cell, count, limits)?;
             let mut bytes = Vec::new();
             write_reply(&mut Reply::new(&mut bytes, form), key, &popped);
             return Ok((Some(Response::Raw(bytes)), cell.into_notification().into_iter().collect()));

@@ -10,7 +10,7 @@ use corering_exec::cursors::{Cursors, ScanPosition};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::key_view::{CollectionType, HASH, LIST, SET, SORTED_SET, STREAM};
 use corering_exec::work::{Work, WorkResult};
-use corering_resp::{Reply, ReplyFormat, Request, parse_i64};
+use corering_resp::{Reply, Request, parse_i64};
 
 use super::args::{ScanOptions, integer, parse_cursor};
 
@@ -33,15 +33,7 @@ pub fn scan<'a>(
             Err(error) => Err(error.clone()),
             Ok(options) => {
                 let write_entry = if options.names_only { reply_name_only } else { write_entry };
-                scan_from(
-                    (value_type, collection),
-                    &position,
-                    options,
-                    &services.cursors,
-                    random,
-                    reply.form(),
-                    write_entry,
-                )
+                scan_from((value_type, collection), &position, options, &services.cursors, random, reply, write_entry)
             }
         })?;
         reply.array(2);
@@ -64,7 +56,7 @@ fn scan_from(
     options: &ScanOptions,
     cursors: &Cursors,
     random: u64,
-    form: ReplyFormat,
+    reply: &Reply<'_>,
     write_entry: fn(&mut Reply<'_>, &[u8], &[u8]) -> usize,
 ) -> Result<(u64, usize, Vec<u8>), CommandError> {
     let tree = collection.tree(0)?;
@@ -80,15 +72,17 @@ fn scan_from(
         || matches!(position, ScanPosition::Start) && compact_encoding(value_type, collection)?.is_some();
     let count = if returns_all { u64::MAX } else { options.count as u64 };
     let end = tree.len().min(from.saturating_add(count));
-    let (mut bytes, mut elements, mut last) = (Vec::new(), 0, Vec::new());
+    let (mut bytes, mut elements, mut last, mut reached) = (Vec::new(), 0, Vec::new(), from);
     tree.walk(from..end, Direction::Forward, |key, value| {
         if options.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, key)) {
-            elements += write_entry(&mut Reply::new(&mut bytes, form), key, value);
+            elements += write_entry(&mut Reply::new(&mut bytes, reply.form()), key, value);
         }
         key.clone_into(&mut last);
-        true
+        reached += 1;
+        // COUNT is a hint, so a page that would be too long ends early. It is copied once.
+        bytes.len() <= reply.room() / 2
     })?;
-    let next = if end < tree.len() { cursors.after(&last, seeded_random(random)) } else { 0 };
+    let next = if reached < tree.len() { cursors.after(&last, seeded_random(random)) } else { 0 };
     Ok((next, elements, bytes))
 }
 

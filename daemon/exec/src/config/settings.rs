@@ -55,6 +55,9 @@ pub enum LogLevel {
     Trace,
 }
 
+/// The memory of the machine or cgroup. Cached, because it is read from files.
+static MEMORY_LIMIT: std::sync::LazyLock<u64> = std::sync::LazyLock::new(cgroup::memory);
+
 /// Output buffer limits, beyond which a slow client is disconnected. Zero disables a limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OutputLimit {
@@ -140,6 +143,8 @@ pub struct Settings {
     /// `None`: see [`Settings::request_bytes_max`].
     pub client_query_buffer_limit: Option<u64>,
     pub client_output_buffer_limit: OutputLimit,
+    /// The memory of a reply that is built before it is sent.
+    pub reply_memory_max: u64,
     /// The output buffer limits of pub/sub subscribers.
     pub pubsub_output_limit: OutputLimit,
     pub notify_keyspace_events: EventClasses,
@@ -249,6 +254,7 @@ impl Default for Settings {
             proto_max_bulk_len: 512 << 20,
             client_query_buffer_limit: None,
             client_output_buffer_limit: OutputLimit { hard_bytes: 256 << 20, soft_bytes: 64 << 20, soft_seconds: 60 },
+            reply_memory_max: (*MEMORY_LIMIT / 4).max(64 << 20),
             pubsub_output_limit: OutputLimit { hard_bytes: 32 << 20, soft_bytes: 8 << 20, soft_seconds: 60 },
             notify_keyspace_events: EventClasses::default(),
             busy_reply_threshold_ms: 5000,
@@ -319,8 +325,6 @@ impl Settings {
     /// The effective `client-query-buffer-limit`. Storing a request takes three to five times its
     /// size in memory.
     pub fn request_bytes_max(&self) -> u64 {
-        // Cached: every connection calls this, and the memory limit is read from files.
-        static MEMORY_LIMIT: std::sync::LazyLock<u64> = std::sync::LazyLock::new(cgroup::memory);
         let by_memory = || self.memory.map_or_else(|| *MEMORY_LIMIT / 6, |memory| memory / 4).clamp(64 << 20, 1 << 30);
         self.client_query_buffer_limit.unwrap_or_else(by_memory)
     }

@@ -189,6 +189,8 @@ pub static SETTINGS: &[Setting] = &[
             Ok(())
         },
         |s| values::print_output_limits([s.client_output_buffer_limit, s.pubsub_output_limit])),
+    row("reply-memory-max", "BYTES", "Maximum size of a reply that cannot be streamed, such as that of EXEC [default: a quarter of the machine's memory or of the cgroup limit; at least 64mb]", AtRuntime,
+        |s, v| { s.reply_memory_max = values::bytes(v, MIB, i64::MAX as u64)?; Ok(()) }, |s| s.reply_memory_max.to_string()),
     row("notify-keyspace-events", "CLASSES", "Keyspace notifications to publish, as in Redis: K, E, g, $, x, A [default: none]", AtRuntime,
         |s, v| { s.notify_keyspace_events = values::event_classes(v)?; Ok(()) }, |s| s.notify_keyspace_events.to_string()),
     row("busy-reply-threshold", "MS", "Reply BUSY to other clients once a script has run this long; 0 disables it [default: 5000]", AtRuntime,

@@ -305,18 +305,14 @@ fn list<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
             from = next;
         }
         // The reply starts with the number of locks, and some may have been released by now.
-        let max = session.reply_bytes_max();
+        let limits = session.ctx().reply_limits();
         let (mut found, mut count) = (Vec::new(), 0);
         for name in names {
             if let Some(info) = client.lock_info(&name).await? {
                 LockWriter::new(client.clone()).write_lock(&mut Reply::new(&mut found, session.protocol()), &info);
                 count += 1;
             }
-            if found.len() as u64 > max {
-                return Err(CommandError::text(format!(
-                    "ERR the reply would be longer than {max} bytes (client-output-buffer-limit); use LOCK.SCAN"
-                )));
-            }
+            limits.check(found.len(), "use LOCK.SCAN")?;
         }
         session.reply().array(count);
         for chunk in found.chunks(1 << 20) {

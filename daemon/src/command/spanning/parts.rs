@@ -18,7 +18,7 @@ use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::events::{Event, RelayedEvent};
 use corering_groups::GroupId;
-use corering_resp::{OwnedRequest, Reply, Request, Value, direct};
+use corering_resp::{OwnedRequest, Request, Value, direct};
 use corering_types::args::parse_database;
 use corering_types::key::sort::referenced_keys;
 
@@ -201,18 +201,19 @@ impl Division<'_> {
     }
 
     async fn mget(&mut self, keys: &[&[u8]]) -> Outcome {
-        let (shares, mut bytes) = (self.divide(b"mget", keys, 1).await?, Vec::new());
+        let shares = self.divide(b"mget", keys, 1).await?;
         let values =
             shares.iter().flat_map(|(positions, values)| positions.iter().zip(values.as_array().unwrap_or_default()));
-        let mut reply = Reply::new(&mut bytes, self.ctx.form());
-        reply.array(keys.len());
-        for value in BTreeMap::from_iter(values).into_values() {
-            match value.as_bytes() {
-                Some(value) => reply.bulk(value),
-                None => reply.null(),
+        Ok(self.ctx.reply_limits().respond(self.ctx.form(), |reply| {
+            reply.array(keys.len());
+            for value in BTreeMap::from_iter(values).into_values() {
+                match value.as_bytes() {
+                    Some(value) => reply.bulk(value),
+                    None => reply.null(),
+                }
             }
-        }
-        Ok(Response::encoded(bytes, self.ctx.reply_bytes_max()))
+            Ok(())
+        }))
     }
 
     /// Whether a reply for the caller is null.

@@ -85,6 +85,7 @@ async fn replay(session: &mut Session, commands: &Commands) -> Vec<FailedCommand
     settings.durability = Durability::None;
     // The source has applied its own limits for clients.
     (settings.proto_max_bulk_len, settings.client_output_buffer_limit.hard_bytes) = (VALUE_LEN_MAX as u64, 0);
+    settings.reply_memory_max = u64::MAX;
     session.executor.pipelined = true;
     let (last, lag_ms) = (LastCommand::default(), system_ms().saturating_sub(session.wall_ms()));
     let (mut failures, mut started) = (Vec::new(), Vec::new());

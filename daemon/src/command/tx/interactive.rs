@@ -366,13 +366,7 @@ pub fn encode_entries(session: &Session, entries: &[Entry], found: &mut Vec<u8>)
             _ => reply.null(),
         }
     }
-    let max = session.reply_bytes_max();
-    if found.len() as u64 > max {
-        return Err(CommandError::text(format!(
-            "ERR the reply would be longer than {max} bytes (client-output-buffer-limit); use a smaller LIMIT"
-        )));
-    }
-    Ok(())
+    session.ctx().reply_limits().check(found.len(), "use a smaller LIMIT")
 }
 
 fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {

@@ -354,6 +354,7 @@ async fn try_queued_commands(
     scheduler: &mut script_scheduler::ScriptScheduler,
 ) -> AttemptResult<Vec<ExecResult>> {
     let (mut results, mut is_skipped) = (Vec::new(), false);
+    let mut budget = session.ctx().reply_limits().budget();
     for (entry, request) in queued_commands(queue).filter(|(entry, _)| is_in_atomic_op(entry)) {
         attempt.is_all_or_nothing |= is_all_or_nothing(entry, request);
         if is_skipped && (entry.command.handler.key_handler().is_some() || script::runs_script(entry)) {
@@ -364,6 +365,11 @@ async fn try_queued_commands(
             AttemptResult::Done(result) => result,
             other => return other.map(|_| Vec::new()),
         };
+        if let ExecResult::Replied(response) = &result
+            && let Err(error) = budget.spend_on_exec(response)
+        {
+            return attempt.abort(error);
+        }
         is_skipped |= result.is_zero() && is_barrier(entry, request);
         results.push(result);
     }

@@ -162,9 +162,7 @@ impl Routing<'_> {
             let (reply, end) = self.ask(GroupId(slot), request).await?;
             replies.insert(GroupId(slot), reply);
             slot = self.next_group(end, request).await?;
-            if replies.values().map(Vec::len).sum::<usize>() as u64 > self.session.reply_bytes_max() {
-                return Err(CommandError::fixed("ERR the reply would be longer than client-output-buffer-limit"));
-            }
+            self.session.ctx().reply_limits().check(replies.values().map(Vec::len).sum(), "ask for less at a time")?;
         }
         Ok(replies)
     }

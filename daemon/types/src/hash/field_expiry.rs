@@ -7,6 +7,7 @@ use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::fields::{expiry_of, remove, set_expiry};
 use corering_exec::key_view::HASH;
+use corering_exec::reply_limits::ReplyBudget;
 use corering_exec::services::KeyspaceServices;
 use corering_exec::work::{Work, WorkResult};
 use corering_resp::{OwnedRequest, Reply, ReplyFormat, Request};
@@ -242,21 +243,33 @@ fn hpersist<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
 
 // -- Commands that combine values and TTLs
 
-fn get_values(cell: &KeyCell<'_, '_>, fields: Request<'_>) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
+fn get_values(
+    cell: &KeyCell<'_, '_>,
+    fields: Request<'_>,
+    mut budget: ReplyBudget,
+) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
     cell.found()?.with_fields(fields.iter(), |hash| {
         let hash = hash.tree(0)?;
-        fields.iter().map(|field| Ok(hash.get(field)?.map(<[u8]>::to_vec))).collect()
+        fields.iter().map(|field| copy_value(hash.get(field)?, &mut budget)).collect()
     })
 }
 
+fn copy_value(value: Option<&[u8]>, budget: &mut ReplyBudget) -> Result<Option<Vec<u8>>, CommandError> {
+    value.map(|value| budget.spend(value.len()).map(|()| value.to_vec())).transpose()
+}
+
 /// Removes fields and returns their values. A repeated field yields `None`.
-fn take_fields(cell: &mut KeyCell<'_, '_>, fields: Request<'_>) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
+fn take_fields(
+    cell: &mut KeyCell<'_, '_>,
+    fields: Request<'_>,
+    mut budget: ReplyBudget,
+) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
     if cell.get()?.is_none() {
         return Ok(vec![None; fields.len()]);
     }
     cell.edit_fields("hdel", fields.iter(), |hash| {
         let mut take_one = |field: &[u8]| {
-            let value = hash.tree(0).get(field)?.map(<[u8]>::to_vec);
+            let value = copy_value(hash.tree(0).get(field)?, &mut budget)?;
             remove(hash, field)?;
             Ok::<_, CommandError>(value)
         };
@@ -265,24 +278,25 @@ fn take_fields(cell: &mut KeyCell<'_, '_>, fields: Request<'_>) -> Result<Vec<Op
 }
 
 fn hgetdel<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
-    let (owned_request, form) = (OwnedRequest::new(request), ctx.form());
+    let (owned_request, form, budget) = (OwnedRequest::new(request), ctx.form(), ctx.reply_limits().budget());
     Work::update_collection(request.arg(1), move |cell| {
         check_type(cell)?;
-        Ok(values(&take_fields(cell, parse_fields(owned_request.request())?)?, form))
+        Ok(values(&take_fields(cell, parse_fields(owned_request.request())?, budget)?, form))
     })
 }
 
 fn hgetex<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let (owned_request, form, services, now_ms) =
         (OwnedRequest::new(request), ctx.form(), Arc::clone(ctx.services()), ctx.wall_ms());
+    let budget = ctx.reply_limits().budget();
     Work::update_collection(request.arg(1), move |cell| {
         check_type(cell)?;
         let options = ExOptions::parse(owned_request.request(), ExCommand::Get, now_ms)?;
         let fields = options.fields(owned_request.request());
         if matches!(options.expiry, Some(NewExpiry::At(at_ms)) if at_ms <= cell.now_ms()) {
-            return Ok(values(&take_fields(cell, fields)?, form));
+            return Ok(values(&take_fields(cell, fields, budget)?, form));
         }
-        let found = get_values(cell, fields)?;
+        let found = get_values(cell, fields, budget)?;
         match options.expiry {
             Some(NewExpiry::At(at_ms)) => drop(set_expiries(cell, &services, fields, at_ms, None)?),
             Some(NewExpiry::Persist) => drop(persist(cell, fields)?),

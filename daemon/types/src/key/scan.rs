@@ -10,6 +10,7 @@ use corering_exec::context::CommandContext;
 use corering_exec::cursors::ScanPosition;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::key_counts::KeyCount;
+use corering_exec::reply_limits::ReplyLimits;
 use corering_exec::scan::{KeyQuery, KeyScan};
 use corering_exec::services::KeyspaceServices;
 use corering_exec::work::{Work, WorkResult};
@@ -35,14 +36,14 @@ struct KeysScan {
     range: ScanRange,
     pattern: Vec<u8>,
     form: ReplyFormat,
-    reply_bytes_max: u64,
+    limits: ReplyLimits,
     bytes: Vec<u8>,
     count: usize,
 }
 
 impl KeysScan {
-    fn is_too_long(&self) -> bool {
-        self.bytes.len() as u64 > self.reply_bytes_max
+    fn check_len(&self) -> CommandResult {
+        self.limits.check(self.bytes.len(), "use SCAN")
     }
 }
 
@@ -57,15 +58,12 @@ impl KeyScan for KeysScan {
             Reply::new(&mut self.bytes, self.form).bulk(key);
             self.count += 1;
         }
-        !self.is_too_long()
+        self.check_len().is_ok()
     }
 
     fn response(&mut self) -> Response {
-        if self.is_too_long() {
-            return Response::Failed(CommandError::text(format!(
-                "ERR the reply would be longer than {} bytes (client-output-buffer-limit); use SCAN",
-                self.reply_bytes_max
-            )));
+        if let Err(error) = self.check_len() {
+            return Response::Failed(error);
         }
         let mut reply = Vec::new();
         Reply::new(&mut reply, self.form).array(self.count);
@@ -80,7 +78,7 @@ pub fn keys<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         range: scan_range(ctx.keyspace(), &glob::literal_prefix(pattern), ScanPosition::Start),
         pattern: pattern.to_vec(),
         form: ctx.form(),
-        reply_bytes_max: ctx.reply_bytes_max(),
+        limits: ctx.reply_limits(),
         bytes: Vec::new(),
         count: 0,
     })

@@ -8,6 +8,7 @@ use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::{CollectionType, KeyView, LIST};
 use corering_exec::operation::{Notification, OpOutput, lift_engine_error};
+use corering_exec::reply_limits::ReplyLimits;
 use corering_exec::wait::{BlockingPop, ReadyKey, pop_result};
 use corering_exec::work::{Work, WorkResult};
 use corering_resp::{Reply, Request};
@@ -79,12 +80,18 @@ pub const COMMANDS: &[Command] = &[
 ];
 
 /// Pops up to `count` elements.
-fn pop_elements(cell: &mut KeyCell<'_, '_>, end: ListEnd, count: u64) -> Result<Vec<Vec<u8>>, CommandError> {
+fn pop_elements(
+    cell: &mut KeyCell<'_, '_>,
+    end: ListEnd,
+    count: u64,
+    limits: ReplyLimits,
+) -> Result<Vec<Vec<u8>>, CommandError> {
     cell.edit(LIST, end.pop_event(), |list| {
-        let mut elements = Vec::new();
+        let (mut elements, mut budget) = (Vec::new(), limits.budget());
         while (elements.len() as u64) < count
             && let Some(element) = end.pop(list)?
         {
+            budget.spend(element.len())?;
             elements.push(element);
         }
         Ok(elements)
@@ -97,10 +104,10 @@ fn pop<'a>(ctx: &CommandContext, request: Request<'a>, end: ListEnd) -> WorkResu
         3 => Some(collection::parse_pop_count(request.arg(2))?),
         _ => return Err(CommandError::arity(end.pop_event())),
     };
-    let form = ctx.form();
+    let (form, limits) = (ctx.form(), ctx.reply_limits());
     Work::update_collection(request.arg(1), move |cell| {
         let is_absent = cell.get()?.is_none();
-        let elements = pop_elements(cell, end, count.unwrap_or(1))?;
+        let elements = pop_elements(cell, end, count.unwrap_or(1), limits)?;
         let mut bytes = Vec::new();
         let mut reply = Reply::new(&mut bytes, form);
         match count {
@@ -152,7 +159,7 @@ impl ListMove {
             return self.rotate(tx, keyspace, source, notifies);
         }
         let mut cell = KeyCell::new(tx, keyspace, source, notifies);
-        let Some(element) = pop_elements(&mut cell, self.from, 1)?.pop() else { return Ok(None) };
+        let Some(element) = pop_elements(&mut cell, self.from, 1, ReplyLimits::NONE)?.pop() else { return Ok(None) };
         let pop_notification = cell.into_notification();
         let mut cell = KeyCell::new(tx, keyspace, target, notifies);
         cell.edit(LIST, self.to.push_event(), |list| Ok(self.to.push(list, &element)?))?;
@@ -235,8 +242,13 @@ impl blocking::PopEnd for ListEnd {
         ListEnd::parse(arg)
     }
 
-    fn pop_entries(self, cell: &mut KeyCell<'_, '_>, count: u64) -> Result<Vec<Vec<u8>>, CommandError> {
-        pop_elements(cell, self, count)
+    fn pop_entries(
+        self,
+        cell: &mut KeyCell<'_, '_>,
+        count: u64,
+        limits: ReplyLimits,
+    ) -> Result<Vec<Vec<u8>>, CommandError> {
+        pop_elements(cell, self, count, limits)
     }
 
     fn reply_one(reply: &mut Reply<'_>, key: &[u8], elements: &Vec<Vec<u8>>) {

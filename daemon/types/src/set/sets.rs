@@ -200,16 +200,17 @@ fn spop<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         3 => Some(collection::parse_pop_count(request.arg(2))?),
         _ => return Err(CommandError::SYNTAX),
     };
-    let form = ctx.form();
+    let (form, limits) = (ctx.form(), ctx.reply_limits());
     Work::update_collection(request.arg(1), move |cell| {
         let popped = cell.edit(SET, "spop", |set| {
             let count = i64::try_from(count.unwrap_or(1)).unwrap_or(i64::MAX);
             let mut indexes = collection::random_indexes(set.tree(0).len(), count);
             // Remove from the back, so that the remaining indexes stay valid.
             indexes.sort_unstable_by_key(|index| std::cmp::Reverse(*index));
-            let mut popped = Vec::with_capacity(indexes.len());
+            let (mut popped, mut budget) = (Vec::with_capacity(indexes.len()), limits.budget());
             for index in indexes {
                 popped.extend(set.tree(0).at(index)?.map(|(member, _)| member.to_vec()));
+                budget.spend(popped.last().map_or(0, Vec::len))?;
                 set.remove_at(0, index)?;
             }
             Ok(popped)
@@ -355,12 +356,14 @@ impl SetOp {
     fn reply<'a>(self, ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         let keys: Vec<&[u8]> = request.iter().skip(1).collect();
         let owned_keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
-        let (keyspace, form, max) = (ctx.keyspace(), ctx.form(), ctx.reply_bytes_max());
+        let (keyspace, form, limits) = (ctx.keyspace(), ctx.form(), ctx.reply_limits());
         Work::atomic(keys, 0, move |tx| {
             lift_engine_error(self.members(tx, keyspace, &owned_keys, u64::MAX).map(|members| {
-                let mut bytes = Vec::new();
-                reply_members(members.iter(), &mut Reply::new(&mut bytes, form));
-                (Response::encoded(bytes, max), Vec::new())
+                let response = limits.respond(form, |reply| {
+                    reply_members(members.iter(), reply);
+                    Ok(())
+                });
+                (response, Vec::new())
             }))
         })
     }

@@ -8,6 +8,7 @@ use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::key_view::{KeyView, STREAM};
+use corering_exec::reply_limits::ReplyBudget;
 use corering_exec::wait::{Consumer, ReadyKey};
 use corering_exec::work::{Work, WorkResult};
 use corering_resp::{OwnedRequest, Reply, ReplyFormat, Request};
@@ -98,6 +99,7 @@ fn xreadgroup<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> 
         claim_ms: options.claim_ms,
         form,
     };
+    let limits = ctx.reply_limits();
     let read = move |tx: &mut Tx<'_>, ready_key: ReadyKey<'_>| {
         let targets = targets.iter().filter(|(key, _)| ready_key.is_none_or(|ready_key| ready_key == key));
         for (key, after_id) in targets.clone() {
@@ -105,11 +107,13 @@ fn xreadgroup<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> 
             after_id.clone()?;
         }
         let (mut streams, mut notifications) = (Vec::new(), Vec::new());
+        // Earlier streams have changed by the time that the reply is too long, so it ends early.
+        let budget = &mut limits.budget();
         for (key, after_id) in targets {
             let mut cell = KeyCell::new(tx, keyspace, key, services.notifies());
             let entries = match after_id.clone()? {
-                None => reader.new_entries(&mut cell, ready_key.is_some())?,
-                Some(after_id) => Some(reader.redeliver_pending(&mut cell, after_id)?),
+                None => reader.new_entries(&mut cell, ready_key.is_some(), budget)?,
+                Some(after_id) => Some(reader.redeliver_pending(&mut cell, after_id, budget)?),
             };
             streams.extend(entries.map(|entries| (key.clone(), entries)));
             notifications.extend(cell.into_notification());
@@ -150,13 +154,18 @@ impl GroupReader {
 
     /// Delivers pending entries that are due to be claimed, and then new ones. `None` if there are
     /// neither.
-    fn new_entries(&self, cell: &mut KeyCell<'_, '_>, is_blocked: bool) -> Result<Option<Vec<u8>>, CommandError> {
+    fn new_entries(
+        &self,
+        cell: &mut KeyCell<'_, '_>,
+        is_blocked: bool,
+        budget: &mut ReplyBudget,
+    ) -> Result<Option<Vec<u8>>, CommandError> {
         let now_ms = cell.now_ms();
         let mut entries = Vec::new();
         let ((claimed, new), _) = cell.edit_without_event(STREAM, |stream| {
             let mut reply = Reply::new(&mut entries, self.form);
-            let claimed = self.claim_idle(stream, now_ms, &mut reply)?;
-            Ok((claimed, self.deliver_new(stream, self.count - claimed, now_ms, &mut reply)?))
+            let claimed = self.claim_idle(stream, now_ms, &mut reply, budget)?;
+            Ok((claimed, self.deliver_new(stream, self.count - claimed, now_ms, &mut reply, budget)?))
         })?;
         if claimed + new > 0 || !is_blocked {
             record_consumer_attempt(cell, &self.group, &self.consumer, claimed > 0 || new > 0 && !self.no_ack)?;
@@ -170,13 +179,22 @@ impl GroupReader {
     }
 
     /// Returns the number of entries claimed.
-    fn claim_idle(&self, stream: &mut Edit<'_>, now_ms: u64, reply: &mut Reply<'_>) -> Result<u64, Error> {
+    fn claim_idle(
+        &self,
+        stream: &mut Edit<'_>,
+        now_ms: u64,
+        reply: &mut Reply<'_>,
+        budget: &mut ReplyBudget,
+    ) -> Result<u64, Error> {
         let Some(latest_ms) = self.claim_ms.and_then(|idle_ms| now_ms.checked_sub(idle_ms)) else { return Ok(0) };
         let idle =
             delivery_order::oldest(stream, &self.group, latest_ms.max(PendingEntry::RELEASED_END - 1), self.count)?;
-        for before in &idle {
+        for (claimed, before) in idle.iter().enumerate() {
             let id = before.id.to_bytes();
             let fields = stream.tree(ENTRIES).get(&id)?.unwrap_or_default();
+            if !budget.admits(fields.len()) {
+                return Ok(claimed as u64);
+            }
             self.reply_delivery(
                 reply,
                 &id,
@@ -196,12 +214,22 @@ impl GroupReader {
     }
 
     /// Delivers up to `count` entries that are new to the group, and returns their number.
-    fn deliver_new(&self, stream: &mut Edit<'_>, count: u64, now_ms: u64, reply: &mut Reply<'_>) -> Result<u64, Error> {
+    fn deliver_new(
+        &self,
+        stream: &mut Edit<'_>,
+        count: u64,
+        now_ms: u64,
+        reply: &mut Reply<'_>,
+        budget: &mut ReplyBudget,
+    ) -> Result<u64, Error> {
         let (entries, metadata) = (stream.tree(ENTRIES), stream.tree(METADATA));
         let group = progress(&metadata, &self.group)?.unwrap_or_default();
         let Some(from) = group.last_delivered.successor() else { return Ok(0) };
         let (start, mut ids) = (entries.rank(&from.to_bytes())?.0, Vec::new());
         entries.walk(start..start.saturating_add(count), Direction::Forward, |id, fields| {
+            if !budget.admits(fields.len()) {
+                return false;
+            }
             self.reply_delivery(reply, id, fields, 0, 0);
             ids.push(StreamId::from_bytes(id));
             true
@@ -231,7 +259,12 @@ impl GroupReader {
     }
 
     /// Redelivers the consumer's pending entries. For a deleted entry, only the ID is returned.
-    fn redeliver_pending(&self, cell: &mut KeyCell<'_, '_>, after_id: StreamId) -> Result<Vec<u8>, CommandError> {
+    fn redeliver_pending(
+        &self,
+        cell: &mut KeyCell<'_, '_>,
+        after_id: StreamId,
+        budget: &mut ReplyBudget,
+    ) -> Result<Vec<u8>, CommandError> {
         let now_ms = cell.now_ms();
         let mut own_pending = Vec::new();
         cell.found()?.with_collection(STREAM, |stream| {
@@ -245,8 +278,12 @@ impl GroupReader {
         })?;
         record_consumer_attempt(cell, &self.group, &self.consumer, false)?;
         cell.edit_without_event(STREAM, |stream| {
-            for pending in &own_pending {
-                if stream.tree(ENTRIES).get(&pending.id.to_bytes())?.is_some() {
+            for (at, pending) in own_pending.iter().enumerate() {
+                if let Some(len) = stream.tree(ENTRIES).get(&pending.id.to_bytes())?.map(<[u8]>::len) {
+                    if !budget.admits(len) {
+                        own_pending.truncate(at);
+                        break;
+                    }
                     let redelivered =
                         PendingEntry { since_ms: now_ms, delivery_count: pending.count_after(1), ..pending.clone() };
                     redelivered.save(stream, &self.group)?;
@@ -475,7 +512,7 @@ impl ClaimOptions {
 }
 
 fn xclaim<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
-    let (owned_request, form) = (OwnedRequest::new(request), ctx.form());
+    let (owned_request, form, limits) = (OwnedRequest::new(request), ctx.form(), ctx.reply_limits());
     Work::update_collection(request.arg(1), move |cell| {
         let request = owned_request.request();
         let (key, group, consumer) = (request.arg(1), request.arg(2), request.arg(3));
@@ -487,14 +524,14 @@ fn xclaim<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
             if group_progress.last_delivered < claim.last_id {
                 set_progress(stream, group, GroupProgress { last_delivered: claim.last_id, ..group_progress })?;
             }
-            let mut claimed = Vec::new();
+            let (mut claimed, mut budget) = (Vec::new(), limits.budget());
             for id in ids {
                 let before = get_pending(&stream.tree(METADATA), group, id)?;
-                if stream.tree(ENTRIES).get(&id.to_bytes())?.is_none() {
+                let Some(len) = stream.tree(ENTRIES).get(&id.to_bytes())?.map(<[u8]>::len) else {
                     // The entry was deleted, so no consumer can process it.
                     remove_pending(stream, group, id)?;
                     continue;
-                }
+                };
                 let count = match before {
                     Some(before) if !before.is_idle_for(min_idle, now_ms) => continue,
                     Some(before) => before.count_after(u64::from(!claim.just_id)),
@@ -502,6 +539,7 @@ fn xclaim<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
                     None if claim.force => 1 + u64::from(!claim.just_id),
                     None => continue,
                 };
+                budget.spend(if claim.just_id { 0 } else { len })?;
                 let count = claim.count.unwrap_or(count);
                 let since_ms = claim.since_ms.unwrap_or(now_ms);
                 PendingEntry { id, since_ms, delivery_count: count, consumer: consumer.to_vec() }
@@ -563,7 +601,7 @@ fn xautoclaim<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> 
             _ => return Err(CommandError::SYNTAX),
         }
     }
-    let (owned_request, form) = (OwnedRequest::new(request), ctx.form());
+    let (owned_request, form, limits) = (OwnedRequest::new(request), ctx.form(), ctx.reply_limits());
     Work::update_collection(request.arg(1), move |cell| {
         let request = owned_request.request();
         let (key, group, consumer) = (request.arg(1), request.arg(2), request.arg(3));
@@ -572,7 +610,7 @@ fn xautoclaim<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> 
         let ((claimed, deleted, next), _) = cell.edit_without_event(STREAM, |stream| {
             let (mut examined, mut chosen, mut next) = (0, Vec::new(), StreamId::MIN);
             let entries = stream.tree(ENTRIES);
-            let mut failed = None;
+            let (mut failed, mut budget) = (None, limits.budget());
             for_each_pending(&stream.tree(METADATA), group, from, |pending| {
                 if examined >= count.saturating_mul(SCAN_FACTOR) || chosen.len() as u64 >= count {
                     next = pending.id;
@@ -581,6 +619,10 @@ fn xautoclaim<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> 
                 examined += 1;
                 match entries.get(&pending.id.to_bytes()) {
                     Ok(entry) if entry.is_none() || pending.is_idle_for(min_idle, now_ms) => {
+                        if !budget.admits(entry.filter(|_| !just_id).map_or(0, <[u8]>::len)) {
+                            next = pending.id;
+                            return false;
+                        }
                         chosen.push((pending, entry.is_some()));
                     }
                     Ok(_) => {}

@@ -12,6 +12,7 @@ use corering_exec::context::CommandContext;
 use corering_exec::entry_range::{EntryRange, FindRangeFn, ReplyShape};
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::{KeyView, STREAM};
+use corering_exec::reply_limits::ReplyLimits;
 use corering_exec::wait::ReadyKey;
 use corering_exec::work::{Work, WorkResult};
 use corering_resp::{OwnedRequest, Reply, ReplyFormat, Request};
@@ -534,16 +535,17 @@ fn xread<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         };
         targets.push((key.to_vec(), start));
     }
-    let (keyspace, form, count) = (ctx.keyspace(), ctx.form(), options.count);
+    let (keyspace, form, count, limits) = (ctx.keyspace(), ctx.form(), options.count, ctx.reply_limits());
     let read = move |tx: &mut Tx<'_>, ready_key: ReadyKey<'_>| {
         if ready_key.is_none() {
             for (key, start) in &targets {
                 KeyView::new(tx, keyspace, key)?.with_collection(STREAM, |stream| start.resolve(stream))?;
             }
         }
-        let mut streams = Vec::new();
+        let (mut streams, mut budget) = (Vec::new(), limits.budget());
         for (key, start) in targets.iter().filter(|(key, _)| ready_key.is_none_or(|ready_key| ready_key == key)) {
-            let entries = read_after(tx, keyspace, key, start, count, form)?;
+            let entries = read_after(tx, keyspace, key, start, count, form, limits)?;
+            entries.iter().try_for_each(|entries| budget.spend(entries.len()))?;
             streams.extend(entries.map(|entries| (key.clone(), entries)));
         }
         Ok(((!streams.is_empty()).then(|| reply_streams(&streams, form)), Vec::new()))
@@ -559,6 +561,7 @@ fn read_after(
     start: &ReadStart,
     count: u64,
     form: ReplyFormat,
+    limits: ReplyLimits,
 ) -> Result<Option<Vec<u8>>, CommandError> {
     KeyView::new(tx, keyspace, key)?.with_collection(STREAM, |stream| {
         let Some(from) = start.resolve(stream)?.successor() else { return Ok(None) };
@@ -568,9 +571,10 @@ fn read_after(
             return Ok(None);
         }
         let mut bytes = Vec::new();
-        let mut reply = Reply::new(&mut bytes, form);
-        reply.array(entry_range.len());
-        ENTRY.write(stream, &entry_range, &mut reply)?;
+        limits.memory_only().write(&mut bytes, form, |reply| {
+            reply.array(entry_range.len());
+            ENTRY.write(stream, &entry_range, reply)
+        })?;
         Ok(Some(bytes))
     })
 }

@@ -8,7 +8,7 @@ use corering_exec::errors::CommandError;
 use corering_exec::key_view::KeyView;
 use corering_exec::operation::lift_engine_error;
 use corering_exec::work::{Work, WorkResult};
-use corering_resp::{OwnedRequest, Reply, Request, parse_float};
+use corering_resp::{OwnedRequest, Request, parse_float};
 
 use super::operand::Operand;
 use super::sorted_ranges::{reply_all_scored, store};
@@ -215,13 +215,15 @@ impl Combination {
 
     fn reply<'a>(self, ctx: &CommandContext, args: Request<'a>) -> WorkResult<'a> {
         let (keyspace, form, keys) = (ctx.keyspace(), ctx.form(), self.key_args(args));
-        let max = ctx.reply_bytes_max();
+        let limits = ctx.reply_limits();
         Work::atomic(keys, 0, move |tx| {
             lift_engine_error(self.members(tx, keyspace).map(|mut members| {
                 members.sort_unstable_by(cmp_by_score);
-                let mut bytes = Vec::new();
-                reply_all_scored(&members, self.with_scores, &mut Reply::new(&mut bytes, form));
-                (Response::encoded(bytes, max), Vec::new())
+                let response = limits.respond(form, |reply| {
+                    reply_all_scored(&members, self.with_scores, reply);
+                    Ok(())
+                });
+                (response, Vec::new())
             }))
         })
     }

@@ -5,6 +5,7 @@ use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::{CollectionType, SORTED_SET};
+use corering_exec::reply_limits::ReplyLimits;
 use corering_exec::work::{CollectionUpdate, Work, WorkResult};
 use corering_resp::{OwnedRequest, Protocol, Reply, ReplyFormat, Request};
 
@@ -35,14 +36,20 @@ impl blocking::PopEnd for ScoreEnd {
         }
     }
 
-    fn pop_entries(self, cell: &mut KeyCell<'_, '_>, count: u64) -> Result<ScoredMembers, CommandError> {
+    fn pop_entries(
+        self,
+        cell: &mut KeyCell<'_, '_>,
+        count: u64,
+        limits: ReplyLimits,
+    ) -> Result<ScoredMembers, CommandError> {
         let event = if self == ScoreEnd::Min { "zpopmin" } else { "zpopmax" };
         cell.edit(SORTED_SET, event, |zset| {
-            let mut popped = ScoredMembers::new();
+            let (mut popped, mut budget) = (ScoredMembers::new(), limits.budget());
             while (popped.len() as u64) < count {
                 let members = zset.tree(BY_SCORE);
                 let rank = if self == ScoreEnd::Min { 0 } else { members.len().saturating_sub(1) };
                 let Some((score, member)) = members.at(rank)?.map(|(key, _)| decode_order_key(key)) else { break };
+                budget.spend(member.len())?;
                 let member = member.to_vec();
                 zset.remove_at(BY_SCORE, rank)?;
                 zset.remove(SCORES, &member)?;
@@ -78,7 +85,8 @@ fn pop<'a>(ctx: &CommandContext, request: Request<'a>, end: ScoreEnd) -> WorkRes
     };
     let form = ctx.form();
     if count.is_some() || form.is_direct {
-        return Work::update_collection(request.arg(1), move |cell| pop_from(cell, end, count, form));
+        let limits = ctx.reply_limits();
+        return Work::update_collection(request.arg(1), move |cell| pop_from(cell, end, count, form, limits));
     }
     let update = match (end, form.is_resp3()) {
         (ScoreEnd::Min, false) => &const { single_pop::<true, false>() },
@@ -94,8 +102,9 @@ fn pop_from(
     end: ScoreEnd,
     count: Option<u64>,
     form: ReplyFormat,
+    limits: ReplyLimits,
 ) -> Result<Response, CommandError> {
-    let popped = end.pop_entries(cell, count.unwrap_or(1))?;
+    let popped = end.pop_entries(cell, count.unwrap_or(1), limits)?;
     let mut bytes = Vec::with_capacity(REPLY_BYTES);
     let mut reply = Reply::new(&mut bytes, form);
     if count.is_some() {
@@ -112,7 +121,7 @@ const fn single_pop<const MIN: bool, const RESP3: bool>() -> CollectionUpdate {
     CollectionUpdate {
         run: |cell, _| {
             let protocol = if RESP3 { Protocol::Resp3 } else { Protocol::Resp2 };
-            pop_from(cell, if MIN { ScoreEnd::Min } else { ScoreEnd::Max }, None, protocol.into())
+            pop_from(cell, if MIN { ScoreEnd::Min } else { ScoreEnd::Max }, None, protocol.into(), ReplyLimits::NONE)
         },
         prefetch: Some(|zset, requests| {
             let direction = if MIN { Direction::Forward } else { Direction::Reverse };

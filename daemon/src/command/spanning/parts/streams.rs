@@ -79,7 +79,11 @@ impl Division<'_> {
             return Ok(nothing);
         }
         found.insert(0, header(found.len()));
-        match Response::encoded(found.concat(), self.ctx.reply_bytes_max()) {
+        let join = |reply: &mut Reply<'_>| {
+            found.iter().for_each(|part| reply.raw(part));
+            Ok(())
+        };
+        match self.ctx.reply_limits().respond(self.ctx.form(), join) {
             // Entries that the consumer does not get must not become pending.
             Response::Failed(error) if entry.command.name == "xreadgroup" => Err(error),
             response => Ok(response),

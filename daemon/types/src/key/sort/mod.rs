@@ -16,6 +16,7 @@ use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::{HASH, KeyView, LIST, SET, SORTED_SET};
 use corering_exec::operation::{Notification, lift_engine_error};
+use corering_exec::reply_limits::{ReplyBudget, ReplyLimits};
 use corering_exec::work::{Work, WorkResult};
 use corering_resp::{OwnedRequest, Reply, Request, parse_bound};
 
@@ -129,7 +130,12 @@ impl SortOptions {
     }
 
     /// Returns the values to reply with or store. `lookup` resolves patterns.
-    fn run(&self, found: &KeyView<'_>, lookup: &Lookup<'_>) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
+    fn run(
+        &self,
+        found: &KeyView<'_>,
+        lookup: &Lookup<'_>,
+        mut budget: ReplyBudget,
+    ) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
         let elements = self.elements(found, lookup)?;
         if self.get.is_empty() {
             return Ok(elements.into_iter().map(Some).collect());
@@ -137,7 +143,9 @@ impl SortOptions {
         let mut values = Vec::with_capacity(elements.len() * self.get.len());
         for element in &elements {
             for pattern in &self.get {
-                values.push(lookup(pattern, element)?);
+                let value = lookup(pattern, element)?;
+                budget.spend(value.as_ref().map_or(0, Vec::len))?;
+                values.push(value);
             }
         }
         Ok(values)
@@ -243,23 +251,27 @@ fn reply(elements: &[Option<Vec<u8>>], reply: &mut Reply<'_>) {
 fn run<'a>(ctx: &CommandContext, request: Request<'a>, options: SortOptions) -> WorkResult<'a> {
     let reads_other_keys = options.reads_other_keys();
     if !reads_other_keys && options.store.is_none() {
+        let budget = ctx.reply_limits().budget();
         return Work::inspect(request.arg(1), move |found, out| {
-            reply(&options.run(found, &lookup_element)?, out);
+            reply(&options.run(found, &lookup_element, budget)?, out);
             Ok(())
         });
     }
     let (keyspace, notifies, protocol) = (ctx.keyspace(), ctx.notifies(), ctx.form());
-    let (owned_request, max) = (OwnedRequest::new(request), ctx.reply_bytes_max());
+    let (owned_request, limits) = (OwnedRequest::new(request), ctx.reply_limits());
     let keys: Vec<&[u8]> = [1].into_iter().chain(options.store).map(|at| request.arg(at)).collect();
     let op = move |tx: &mut Tx<'_>| {
         let request = owned_request.request();
         let mut sort = || {
             let found = KeyView::new(tx, keyspace, request.arg(1))?;
-            let sorted = options.run(&found, &|pattern, element| lookup_key(tx, keyspace, pattern, element))?;
+            let budget = if options.store.is_some() { ReplyLimits::NONE } else { limits }.budget();
+            let sorted = options.run(&found, &|pattern, element| lookup_key(tx, keyspace, pattern, element), budget)?;
             let Some(destination) = options.store.map(|at| request.arg(at)) else {
-                let mut bytes = Vec::new();
-                reply(&sorted, &mut Reply::new(&mut bytes, protocol));
-                return Ok((Response::encoded(bytes, max), Vec::new()));
+                let response = limits.respond(protocol, |out| {
+                    reply(&sorted, out);
+                    Ok(())
+                });
+                return Ok((response, Vec::new()));
             };
             let mut cell = KeyCell::new(tx, keyspace, destination, notifies);
             cell.replace(LIST, "sortstore", |list| {
