@@ -1,7 +1,8 @@
 //! Decides when the pages of a damaged block belong to no collection any more, so that its gap table
 //! can be dropped. Users cannot write or delete a page, as they can another lost key.
 //!
-//! Guards: a gap stays while any stored version of a collection could have a page in it.
+//! Guards: a gap stays while a collection could have a page in it: in any version in the tables, or in
+//! its newest of a memtable.
 //! Does not: drop a gap that also has other keys than pages.
 
 use std::sync::Arc;
@@ -23,7 +24,7 @@ impl GapRuns {
     /// the shard, with the compaction's output in place of its inputs. They are read completely, but
     /// only while a page is lost.
     pub async fn close_lost_pages(self, executor: &dyn Executor, sources: &[Source]) -> Result<GapRuns> {
-        let (mut unused, mut open): (Vec<(Gap, Arc<Table>)>, Vec<Arc<Table>>) = (Vec::new(), Vec::new());
+        let (mut unused, mut open) = (Vec::new(), Vec::new());
         for table in self.open.iter().flat_map(Run::tables).cloned() {
             match Gap::from_block(&table, 0)? {
                 Some(gap) if gap.lower.0 == PAGES && gap.upper.0 == PAGES => unused.push((gap, table)),
@@ -35,25 +36,38 @@ impl GapRuns {
             if unused.is_empty() {
                 break;
             }
+            // Returns whether to yield.
+            let mut visit = |entry: &EntryRef<'_>| {
+                if let Some([first, last]) = page_range(entry) {
+                    let is_used = |(gap, _): &mut (Gap, Arc<Table>)| first <= gap.upper.1 && last >= gap.lower.1;
+                    open.extend(unused.extract_if(.., is_used).map(|(_, table)| table));
+                }
+                read += 1;
+                read.is_multiple_of(YIELD_KEYS)
+            };
+            // A memtable may not be sorted, and then has no cursor.
+            if let Source::Memtable(table) = source {
+                for entry in table.entries_so_far() {
+                    if visit(&entry) {
+                        executor.yield_now().await;
+                    }
+                }
+                continue;
+            }
             let mut cursor = source.cursor()?;
             // The pages of a collection whose own key is lost cannot be reached.
             cursor.skip_damaged_blocks();
             cursor.seek(Keyspace(0), &[])?;
-            while let Some(entry) = cursor.entry().filter(|_| !unused.is_empty()) {
+            while let Some(entry) = cursor.entry() {
                 if entry.keyspace == PAGES {
                     cursor.seek(Keyspace(PAGES.0 + 1), &[])?;
                     continue;
                 }
-                if let Some([first, last]) = page_range(&entry) {
-                    let is_used = |(gap, _): &mut (Gap, Arc<Table>)| first <= gap.upper.1 && last >= gap.lower.1;
-                    open.extend(unused.extract_if(.., is_used).map(|(_, table)| table));
+                if visit(&entry) {
+                    executor.yield_now().await;
                 }
                 if !cursor.next_version()? {
                     cursor.next_key()?;
-                }
-                read += 1;
-                if read.is_multiple_of(YIELD_KEYS) {
-                    executor.yield_now().await;
                 }
             }
         }

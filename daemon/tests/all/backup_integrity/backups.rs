@@ -178,8 +178,9 @@ fn the_database_is_intact_again_once_every_lost_key_is_rewritten_or_deleted() {
 
 #[test]
 fn the_database_is_intact_again_once_the_owner_of_a_lost_page_is_gone() {
-    let long = format!("{0}MARK{0}", "x".repeat(20_000));
-    let hash = [["HSET", "lost", "field"]];
+    // Longer pages would be in a value table, which needs no gap.
+    let long = format!("{0}MARK{0}", "x".repeat(5_000));
+    let hash = [["HSET", "lost", "a"], ["HSET", "lost", "b"], ["HSET", "lost", "c"]];
     let string = [["SETRANGE", "lost", "0"], ["SETRANGE", "lost", "50000"]];
     for (commands, read, remedy) in [
         (&hash[..], "HGETALL lost", "DEL lost"),
@@ -190,7 +191,7 @@ fn the_database_is_intact_again_once_the_owner_of_a_lost_page_is_gone() {
         let mut server = home.serve("data", &["--compression", "none"]);
         let mut client = server.client();
         for key in ["before", "next"] {
-            (0..4).for_each(|field| _ = client.integer(&format!("HSET {key} {field} {}", "y".repeat(40_000))));
+            (0..4).for_each(|field| _ = client.integer(&format!("HSET {key} {field} {}", "y".repeat(10_000))));
         }
         for command in commands {
             assert!(!client.call(&[&command[..], &[long.as_str()]].concat()).is_error());
@@ -208,6 +209,7 @@ fn the_database_is_intact_again_once_the_owner_of_a_lost_page_is_gone() {
             compact(&mut client);
             assert!(client.cmd(read).is_error(), "{read}");
             assert_eq!(expect_failure(&home.run("backup", &["data", "image"], &[])).0, 2);
+            assert!(!server.log_text().contains("a compaction failed"));
         }
         // The block's range reaches back to the last page of the key before.
         assert!(!client.cmd("DEL before").is_error() && !client.cmd(remedy).is_error());
