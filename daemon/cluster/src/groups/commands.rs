@@ -215,9 +215,11 @@ pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
         check_space(groups, &view)?;
         return Err(Refusal::Wait(format!("{IN_PROGRESS}node {number} has {count} replicas left")));
     }
-    check_quorums(node, number).map_err(Refusal::Wait)?;
+    let unfinished =
+        |why| Refusal::Wait(format!("{why}; do not stop it. `corering cluster resume {number}` cancels the drain"));
+    check_quorums(node, number).map_err(unfinished)?;
     if held.any(|group| group.leader.is_none_or(|leader| leader == number)) {
-        return Err(Refusal::Wait(format!("node {number} still leads a group")));
+        return Err(unfinished(format!("node {number} still leads a group")));
     }
     crate::drain::drain(node, name)?;
     let kept = format!(" No node can take its {count} replicas: do not stop another node until it is back.");
