@@ -19,9 +19,10 @@ async def write_batch(db: aio.AsyncDatabase, key: bytes) -> None:
             batch.put(key + bytes([suffix]), LARGE if suffix == ord("a") else b"batch")
 
 
-def test_later_operations_do_not_overtake_a_batch_over_shards(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_later_operations_do_not_overtake_a_batch_over_shards(tmp_path: Path, is_shared: bool) -> None:
     async def main() -> None:
-        async with aio.open(tmp_path / "db", shards=2, memory_bytes=32 << 20) as db:
+        async with aio.open(tmp_path / "db", shards=2, memory_bytes=32 << 20, shared=is_shared) as db:
             for first in range(0, 1_000, 50):
                 keys = [b"%d" % number for number in range(first, first + 50)]
                 await asyncio.gather(*(call for key in keys for call in (write_batch(db, key), db.put(key + b"a", b"later"))))

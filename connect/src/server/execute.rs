@@ -83,7 +83,7 @@ impl Session {
             }
 
             Request::Batch { writes, guards, options } => {
-                encoded(self.write_batch(header, writes, guards, options)?.await?)
+                encoded(self.in_order(self.write_batch(header, writes, guards, options)?).await?)
             }
             Request::Service { op, level } => self.run_service(header, op, level).await,
             Request::Sync => encoded(client.sync().await?),

@@ -188,7 +188,7 @@ impl Session {
                 let slots = BTreeSet::from_iter(writes.iter().map(Write::slot).chain(of_guards));
                 if writes.is_empty() || slots.iter().all(|slot| self.owns(*slot)) {
                     group.admit_sessions(writes.iter().filter_map(Write::session).chain(options.session)).await?;
-                    return encoded(self.write_batch(header, bytes, guards, options)?.await?);
+                    return encoded(self.in_order(self.write_batch(header, bytes, guards, options)?).await?);
                 }
                 for write in &mut writes {
                     self.admit_write(write)?;

@@ -67,6 +67,9 @@ pub struct Session {
     pub slots: Cell<Option<SlotRange>>,
     /// The key and id of each operation that waits to start. Later ones of its key wait behind it.
     pub delayed: RefCell<BTreeSet<(Vec<u8>, u64)>>,
+    /// The writes that later calls could overtake; see [`Session::in_order`].
+    pub unplaced: Cell<usize>,
+    pub placed: Event,
     pub has_ended: Cell<bool>,
     pub probing: engine::Probing,
     pub durability: Cell<Option<Durability>>,
@@ -97,6 +100,8 @@ impl Session {
             group: host.group(),
             slots: Cell::default(),
             delayed: RefCell::default(),
+            unplaced: Cell::default(),
+            placed: Event::default(),
             has_ended: Cell::default(),
             probing: engine::Probing::default(),
             host,
@@ -133,6 +138,9 @@ impl Session {
     /// Runs a call up to its first wait. `None` if the connection must end.
     pub async fn start(self: &Rc<Self>, mut frame: &[u8]) -> Option<()> {
         let header = Header::decode(&mut frame)?;
+        if self.unplaced.get() > 0 {
+            Box::pin(self.await_unplaced()).await;
+        }
         if let Some(result) = self.earlier_result(header, frame).await {
             self.reply(header.id, result);
             return Some(());

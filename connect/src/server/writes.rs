@@ -1,21 +1,26 @@
 //! Writes outside transactions.
 //!
-//! Guards: a write and its receipt are one commit.
+//! Guards: a write and its receipt are one commit. No later call of its connection overtakes a write.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_lite::future::or;
+
 use super::session::{Encoded, Session, encoded};
 use crate::engine::receipts::{Receipt, StoredResult};
 use crate::engine::wire::Wire;
 use crate::engine::{
-    Committed, Durability, Guard, Keys, Kind, Load, LoadMonitor, LoadOrder, Pending, Tx, WriteBatch, WriteOptions,
+    self, Committed, Durability, Guard, Keys, Kind, Load, LoadMonitor, LoadOrder, Pending, Tx, WriteBatch, WriteOptions,
 };
 use crate::op::{Applied, Op};
-use crate::protocol::{Header, LockOp, Request, Write, decode_writes};
+use crate::protocol::{Header, LockOp, NO_REPLY, Request, Write, decode_writes};
 use crate::service::{Prepared, Reply, ServiceOp};
 use crate::{Error, Result};
+
+/// Well within the silence after which a client gives a connection up.
+const KEEP_ALIVE: Duration = Duration::from_millis(500);
 
 /// Returns the encoded result of a request from its receipt.
 pub fn replay(request: &[u8], stored: &StoredResult) -> Option<Vec<u8>> {
@@ -46,9 +51,34 @@ impl Session {
         WriteOptions { durability: self.level(options.durability), ..options }
     }
 
+    /// Awaits a write. One that a stalled shard has refused is retried behind that shard's requests, so
+    /// no further call starts until it has ended.
+    pub async fn in_order<T>(&self, write: Pending<T>) -> engine::Result<T> {
+        if write.has_place() {
+            return write.await;
+        }
+        self.unplaced.update(|count| count + 1);
+        let result = write.await;
+        self.unplaced.update(|count| count - 1);
+        self.placed.set();
+        result
+    }
+
+    /// Pings wait too, so the client gets replies to no call instead, and is not thought silent.
+    pub async fn await_unplaced(&self) {
+        while self.unplaced.get() > 0 {
+            let keep_alive = async {
+                self.executor.sleep(KEEP_ALIVE).await;
+                self.reply(NO_REPLY, encoded(()));
+                self.silent_seconds.set(0);
+            };
+            or(self.placed.wait(), keep_alive).await;
+        }
+    }
+
     pub async fn apply_op(&self, header: Header, op: Op, guards: Vec<Guard>, options: WriteOptions) -> Encoded {
         let read = op.is_read().then(|| op.key.clone());
-        encoded(self.admit_applied(read, self.run_op(header, op, guards, options).await?)?)
+        encoded(self.admit_applied(read, self.in_order(self.run_op(header, op, guards, options)).await?)?)
     }
 
     fn run_op(&self, header: Header, op: Op, guards: Vec<Guard>, options: WriteOptions) -> Pending<Applied> {
