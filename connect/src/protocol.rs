@@ -55,6 +55,8 @@ pub(crate) use message;
 /// Precedes the cluster's id, in hexadecimal, in the reply to `CALLS`. A client of an earlier release
 /// ignores this word, because it is not an address.
 pub const CLUSTER_ID: &str = "cluster=";
+/// The same for the id of a single server's database.
+pub const DATABASE_ID: &str = "database=";
 
 /// The first frame of a connection.
 pub struct Hello {

@@ -16,6 +16,7 @@ from typing import Any, Callable
 import corering
 import corering.aio
 import pytest
+from corering.recipes import Mirror
 
 from .backends import Server, cluster, grown, tool, until
 
@@ -254,6 +255,22 @@ def test_a_handle_skips_another_database_at_the_address_of_a_node(tmp_path: Path
             tool("cluster", "start", "--url", f"redis://{first.address}")
         db[b"n"] = b"1"
         assert db[b"k"] == b"own" and first.command("DBSIZE") == 0
+
+
+def test_a_watch_outlasts_a_restart_but_ends_at_another_database(server: Server) -> None:
+    with corering.connect(server.url) as db, db.watch(prefix=b"") as watch, Mirror(db, b"") as mirror:
+        for key in (b"before", b"after"):
+            server.kill()
+            server.start()
+            db[key] = b""
+            event = watch.next(30)
+            assert event is not None and [change.key for change in event.changes] == [key] and mirror.next(30)
+        server.close()
+        server.start()
+        db[b"other"] = b""
+        with pytest.raises(corering.CompactedError, match="another database"):
+            watch.next(30)
+        assert mirror.next(30) and list(mirror.entries) == [b"other"]
 
 
 def test_calls_with_short_deadlines_leave_a_frozen_leader(tmp_path: Path) -> None:

@@ -2,14 +2,15 @@
 //!
 //! Guards: once a handle has reached a cluster or a shared directory, it uses no other database that it
 //! finds at the same address or path.
-//! Does not: check a single server, whose address the program has named itself. As with a Redis client,
-//! that server may return with a restored or an empty database.
+//! Does not: refuse a single server, whose address the program has named itself. As with a Redis client,
+//! that server may return with a restored or an empty database. Only the handle's watches end then.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::engine::{self, Options};
-use crate::protocol::CLUSTER_ID;
+use crate::protocol::{CLUSTER_ID, DATABASE_ID};
 use crate::status::corering_status::*;
 use crate::{Error, Result};
 
@@ -18,6 +19,8 @@ use crate::{Error, Result};
 pub struct Identity {
     database: OnceLock<u64>,
     cluster: OnceLock<u64>,
+    /// The database that a single server had at the last connection. Zero if none has named it.
+    served: AtomicU64,
     /// A shared directory's path without symbolic links.
     directory: OnceLock<PathBuf>,
 }
@@ -30,13 +33,23 @@ fn foreign(what: impl std::fmt::Display) -> Error {
 impl Identity {
     /// Checks the words of a server's reply to `CALLS`.
     pub fn check_server(&self, greeting: &str) -> Result<()> {
-        let id = greeting.split(' ').find_map(|word| u64::from_str_radix(word.strip_prefix(CLUSTER_ID)?, 16).ok());
-        let is_own = match id {
-            Some(id) => *self.cluster.get_or_init(|| id) == id,
-            // A node of an earlier release sends only addresses, and a single server nothing.
-            None => self.cluster.get().is_none() || !greeting.is_empty(),
+        let id = |name| greeting.split(' ').find_map(|word| u64::from_str_radix(word.strip_prefix(name)?, 16).ok());
+        let is_own = match (id(CLUSTER_ID), id(DATABASE_ID)) {
+            (Some(id), _) => *self.cluster.get_or_init(|| id) == id,
+            (None, Some(id)) if self.cluster.get().is_none() => {
+                self.served.store(id, Ordering::Release);
+                true
+            }
+            (None, Some(_)) => false,
+            // Of an earlier release, a node sends only addresses, and a single server nothing.
+            (None, None) => self.cluster.get().is_none() || !greeting.is_empty(),
         };
         if is_own { Ok(()) } else { Err(foreign("the server")) }
+    }
+
+    /// The database that a single server had at the last connection, if it has named it.
+    pub fn served(&self) -> Option<u64> {
+        Some(self.served.load(Ordering::Acquire)).filter(|id| *id != 0)
     }
 
     /// The path of the shared directory, if the handle has reached it before.

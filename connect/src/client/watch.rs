@@ -44,6 +44,8 @@ struct FeedState {
     /// The slot of all watched keys, if they have the same.
     only_slot: Option<u16>,
     parts: BTreeMap<u16, FeedPart>,
+    /// The single server's database, in which alone the positions have a meaning.
+    database: Option<u64>,
     end: Option<Error>,
     notify: Option<Arc<dyn Fn() + Send + Sync>>,
 }
@@ -151,6 +153,7 @@ impl Connection {
             slot = at.slots.map_or(SLOTS, SlotRange::end);
             state.add(first, Ok(page));
         }
+        state.database = self.channel.dialer.identity.served();
         feed.poll_again(state);
         Ok(Watch(feed))
     }
@@ -198,7 +201,11 @@ impl Feed {
     fn accept(self: &Arc<Self>, slot: u16, page: Result<WatchPage>) {
         let mut state = lock(&self.state);
         let before = (state.updates.len(), state.end.is_some());
-        state.add(slot, page);
+        let served = self.channel.dialer.identity.served();
+        let is_replaced = served.is_some_and(|served| *state.database.get_or_insert(served) != served);
+        let replaced =
+            || Error::new(CORERING_ERROR_COMPACTED, "the server has another database now; read the keys again");
+        state.add(slot, if is_replaced { Err(replaced()) } else { page });
         let (has_news, notify) = (before != (state.updates.len(), state.end.is_some()), state.notify.clone());
         self.poll_again(state);
         if has_news {

@@ -14,7 +14,7 @@ use corering_acl::{
     StandingRequest, User,
 };
 use corering_connect::groups::Group;
-use corering_connect::protocol::{CLUSTER_ID, VERSION};
+use corering_connect::protocol::{CLUSTER_ID, DATABASE_ID, VERSION};
 use corering_connect::server::{self, Access, Host, HostKind, Need};
 use corering_connect::status::corering_status::CORERING_ERROR_DENIED;
 use corering_engine::replication::ReadLevel;
@@ -93,12 +93,13 @@ fn calls<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
     })
 }
 
-/// `OK`, and a cluster's id and the client addresses of its nodes. Also returns the engine that serves the connection.
+/// `OK`, and the database's id, or a cluster's and the client addresses of its nodes. Also returns the engine that serves the connection.
 fn greeting(session: &Session, group: GroupId, needs_leader: bool) -> Result<(String, Arc<Shared>), CommandError> {
     let root = &session.thread().shared;
     let Some(cluster) = session.cluster() else {
         let gone = CommandError::fixed("ERR this server is not a cluster with several groups; connect again");
-        return group.is_root().then(|| ("OK".into(), Arc::clone(root))).ok_or(gone);
+        let line = format!("OK {DATABASE_ID}{:x}", root.engine.report().db_id);
+        return group.is_root().then(|| (line, Arc::clone(root))).ok_or(gone);
     };
     if !session.outlives_engine {
         // Older releases must not be sent receipts.
