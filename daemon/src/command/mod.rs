@@ -22,6 +22,7 @@ pub mod reach;
 pub mod route;
 pub mod run;
 pub mod script;
+mod script_receives;
 pub mod script_scheduler;
 mod secrets;
 mod services;

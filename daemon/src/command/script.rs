@@ -20,6 +20,7 @@ use corering_types::args::integer;
 
 use super::admit::{Origin, admit};
 use super::permissions;
+use super::script_receives::{Receives, count_attempts};
 use super::script_scheduler::ScriptScheduler;
 use super::spanning;
 use super::table::CommandEntry;
@@ -210,7 +211,10 @@ impl PreparedScript {
                     match call_command(session, attempt, scheduler, words.request(), self.read_only, &mut checks_space)
                         .await
                     {
-                        Ok(AttemptResult::Done(value)) => HostResponse::Reply(value),
+                        Ok(AttemptResult::Done(value)) => {
+                            scheduler.receives.record(words.request(), &value);
+                            HostResponse::Reply(value)
+                        }
                         // The script can handle a command's error. Backpressure or an engine
                         // failure ends the attempt.
                         Err(error) => HostResponse::Reply(Value::Error(error.as_bytes().to_vec())),
@@ -380,20 +384,58 @@ pub(super) async fn execute(session: &mut Session, request: Request<'_>, prepare
     if let SourceKind::Function(name) = &prepared.kind {
         scheduler.function = Some((name.clone(), OwnedRequest::new(request)));
     }
+    match commit(session, &mut scheduler, Body::Script(prepared, request)).await {
+        // The reply is already encoded, but an error is returned as one so that it is counted.
+        Ok(reply) => error_in(&reply).map_or(Ok(()), Err).map(|()| session.reply().raw(&reply)),
+        Err(error) => {
+            Box::pin(count_attempts(session, scheduler)).await;
+            Err(error)
+        }
+    }
+}
+
+/// What each attempt runs.
+#[derive(Clone, Copy)]
+pub(super) enum Body<'a> {
+    Script(&'a PreparedScript, Request<'a>),
+    Receives(&'a Receives),
+}
+
+impl Body<'_> {
+    async fn run(
+        self,
+        session: &mut Session,
+        attempt: &mut ScriptAttempt,
+        scheduler: &mut ScriptScheduler,
+    ) -> AttemptResult<Vec<u8>> {
+        scheduler.receives.clear();
+        let result = match self {
+            Body::Script(prepared, request) => prepared.run(session, request, attempt, scheduler).await,
+            Body::Receives(receives) => Box::pin(receives.repeat(session, attempt, scheduler)).await,
+        };
+        if !matches!(result, AttemptResult::Failed(_)) {
+            scheduler.receives.clear();
+        }
+        result
+    }
+}
+
+/// Runs `body` until it commits, and returns its reply.
+pub(super) async fn commit(
+    session: &mut Session,
+    scheduler: &mut ScriptScheduler,
+    body: Body<'_>,
+) -> Result<Vec<u8>, CommandError> {
     if session.client().slots().is_some() {
         let body = async |session: &mut Session, attempt: &mut ScriptAttempt, scheduler: &mut ScriptScheduler| {
-            prepared.run(session, request, attempt, scheduler).await
+            body.run(session, attempt, scheduler).await
         };
-        let reply = Box::pin(spanning::commit(session, &mut scheduler, &[], body, |reply, _| storable(reply).to_vec()))
-            .await?
-            .unwrap_or_default();
-        error_in(&reply).map_or(Ok(()), Err)?;
-        session.reply().raw(&reply);
-        return Ok(());
+        let reply = Box::pin(spanning::commit(session, scheduler, &[], body, |reply, _| storable(reply).to_vec()));
+        return Ok(reply.await?.unwrap_or_default());
     }
     for _ in 0..ATTEMPTS_MAX {
         let mut attempt = ScriptAttempt::default();
-        let reply = match prepared.run(session, request, &mut attempt, &mut scheduler).await {
+        let reply = match body.run(session, &mut attempt, scheduler).await {
             AttemptResult::Done(reply) => reply,
             AttemptResult::Retry(pending) => {
                 pending.await?;
@@ -405,16 +447,10 @@ pub(super) async fn execute(session: &mut Session, request: Request<'_>, prepare
             }
             AttemptResult::Failed(error) => return Err(error),
         };
-        if !session.ctx().commit_script(attempt, |_| storable(&reply).to_vec()).await? {
-            scheduler.record_conflict(session).await;
-            continue;
+        if session.ctx().commit_script(attempt, |_| storable(&reply).to_vec()).await? {
+            return Ok(reply);
         }
-        // The reply is already encoded, but an error is returned as one so that it is counted.
-        if let Some(error) = error_in(&reply) {
-            return Err(error);
-        }
-        session.reply().raw(&reply);
-        return Ok(());
+        scheduler.record_conflict(session).await;
     }
     Err(TOO_MANY_CONFLICTS)
 }
@@ -436,7 +472,7 @@ fn is_permitted(session: &Session, request: Request<'_>) -> Result<bool, Command
 }
 
 /// Runs one command of a script.
-async fn call_command(
+pub(super) async fn call_command(
     session: &mut Session,
     attempt: &mut ScriptAttempt,
     scheduler: &mut ScriptScheduler,

@@ -7,6 +7,7 @@ use corering_exec::errors::{CommandError, CommandResult};
 use corering_lua::{FunctionCall, RunGuard};
 use corering_resp::OwnedRequest;
 
+use super::script_receives::Receives;
 use super::table::CommandEntry;
 use crate::command::spec::{CommandGroup, Flags};
 use crate::connection::session::Session;
@@ -29,6 +30,8 @@ pub struct ScriptScheduler {
     /// The start of the time that counts as running: waits for other groups and retries for them do not.
     pub running_since_ms: u64,
     pub wrote: bool,
+    /// Those of the current attempt, unless it has succeeded.
+    pub(super) receives: Receives,
     /// In a cluster with several groups: the current attempt's part in the other groups.
     pub spanning: Option<super::spanning::Spanning>,
     pub receivers: super::spanning::receivers::Receivers,
@@ -47,6 +50,7 @@ impl ScriptScheduler {
             conflicts: 0,
             running_since_ms: now,
             wrote: false,
+            receives: Receives::default(),
             spanning: None,
             receivers: Default::default(),
             function: None,

@@ -18,6 +18,7 @@ use corering_resp::{OwnedRequest, Request};
 
 use crate::command::admit::{Origin, admit};
 use crate::command::reach::Reach;
+use crate::command::script_receives::count_attempts;
 use crate::command::services::{is_all_or_nothing, is_barrier};
 use crate::command::spanning;
 use crate::command::spanning::receivers::{Receivers, audience_of};
@@ -305,6 +306,7 @@ async fn exec_with_scripts(session: &mut Session, queue: &MultiQueue, watched: &
             }
             AttemptResult::Failed(error) if !session.ctx().is_outdated(&attempt, &error).await? => {
                 session.select(selected);
+                Box::pin(count_attempts(session, scheduler)).await;
                 return Err(error);
             }
             AttemptResult::Failed(_) => {}
@@ -342,8 +344,14 @@ async fn exec_over_groups(session: &mut Session, queue: &MultiQueue, watched: &[
     let results = spanning::commit(session, &mut scheduler, watched, body, |results, order| {
         join_exec_results(results.iter().map(|it| order.encode_exec_result(it)))
     });
-    let results = results.await.inspect_err(|_| session.select(selected))?;
-    reply_exec(session, queue, selected, results).await
+    match results.await {
+        Ok(results) => reply_exec(session, queue, selected, results).await,
+        Err(error) => {
+            session.select(selected);
+            Box::pin(count_attempts(session, scheduler)).await;
+            Err(error)
+        }
+    }
 }
 
 /// Runs the commands of the atomic operation within the attempt.
@@ -355,6 +363,7 @@ async fn try_queued_commands(
 ) -> AttemptResult<Vec<ExecResult>> {
     let (mut results, mut is_skipped) = (Vec::new(), false);
     let mut budget = session.ctx().reply_limits().budget();
+    scheduler.receives.clear();
     for (entry, request) in queued_commands(queue).filter(|(entry, _)| is_in_atomic_op(entry)) {
         attempt.is_all_or_nothing |= is_all_or_nothing(entry, request);
         if is_skipped && (entry.command.handler.key_handler().is_some() || script::runs_script(entry)) {
@@ -379,7 +388,10 @@ async fn try_queued_commands(
     };
     match attempt.is_all_or_nothing.then(|| results.iter().find_map(error_of)).flatten() {
         Some(error) => attempt.abort(error),
-        None => AttemptResult::Done(results),
+        None => {
+            scheduler.receives.clear();
+            AttemptResult::Done(results)
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Queue and saga commands in `EXEC`, scripts and interactive transactions.
 
 use super::{check, receive, show, start};
-use crate::common::Client;
+use crate::common::{Client, until};
 
 /// The ways to run commands atomically. Each returns the last reply.
 const WAYS: [fn(&mut Client, &[&str]) -> String; 3] = [exec, exec_with_script, script];
@@ -39,6 +39,42 @@ fn an_acknowledgement_and_its_effects_commit_together_or_not_at_all() {
         check(client, &format!("GET count => {done}\nMQ.INFO out => [depth {done} *]\nMQ.INFO in => [depth 0 *]"));
         assert!(run(client, &["MQ.RECEIVE in BLOCK 0"]).starts_with("[[]"));
     }
+}
+
+#[test]
+fn a_failed_script_counts_the_attempt_of_what_it_received_and_writes_nothing_else() {
+    let (_server, client) = &mut start();
+    let in_exec = |client: &mut Client, source: &str| {
+        client.ok("MULTI");
+        client.call(&["EVAL", source, "0"]);
+        show(&client.cmd("EXEC"))
+    };
+    let alone = |client: &mut Client, source: &str| show(&client.call(&["EVAL", source, "0"]));
+    for (way, (run, protocol)) in
+        [(alone as fn(&mut Client, &str) -> String, 2), (alone, 3), (in_exec, 2)].into_iter().enumerate()
+    {
+        check(client, &format!("MQ.CONFIG q{way} ATTEMPTS 1 VISIBILITY 50 => *\nMQ.MSEND q{way} oops 5 => *"));
+        let consume = format!(
+            "redis.setresp({protocol}) redis.call('INCR', 'runs{way}') local m = redis.call('MQ.RECEIVE', 'q{way}')[1] \
+             redis.call('INCRBY', 'paid{way}', m[2]) return redis.call('MQ.ACK', 'q{way}', m[1])"
+        );
+        assert!(run(client, &consume).starts_with("ERR value"));
+        assert!(run(client, &consume).contains("OK"));
+        check(client, &format!("MGET runs{way} paid{way} => [1 5]"));
+        until("a receive makes it a dead letter", || {
+            check(client, &format!("MQ.RECEIVE q{way} => []"));
+            show(&client.cmd(&format!("MQ.INFO q{way}"))).contains(" dead 1")
+        });
+
+        check(client, &format!("SAGA.START s{way} input ID run STEP one => *"));
+        let claim = format!("redis.setresp({protocol}) redis.call('SAGA.CLAIM', 's{way}') error('failed')");
+        assert!(run(client, &claim).contains("failed"));
+        check(client, &format!("SAGA.CLAIM s{way} => []"));
+    }
+    // The script's own message was never sent.
+    let source = "redis.call('MQ.SEND', 'own', 'x') redis.call('MQ.RECEIVE', 'own') error('failed')";
+    assert!(alone(client, source).contains("failed"));
+    check(client, "MQ.RECEIVE own => []");
 }
 
 #[test]
