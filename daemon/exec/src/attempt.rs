@@ -25,6 +25,7 @@ use super::context::CommandContext;
 use super::errors::CommandError;
 use super::operation::{Notification, rollback_error};
 use super::receipts::ReceiptOrder;
+use super::reply_limits::check_not_refused;
 use super::services::Audience;
 use super::watched::WatchedKey;
 use super::work::PreparedCommand;
@@ -250,6 +251,9 @@ impl CommandContext {
 
 /// Converts a response that was encoded for a script.
 pub fn value_of(response: Response) -> AttemptResult {
+    if let Err(error) = check_not_refused(&response) {
+        return AttemptResult::Failed(error);
+    }
     match response {
         Response::Ok => AttemptResult::Done(Value::Simple(b"OK".to_vec())),
         Response::Null => AttemptResult::Done(Value::Null),

@@ -9,6 +9,7 @@ use super::cell::Response;
 use super::errors::{CommandError, CommandResult};
 use crate::config::Settings;
 
+const TOO_LONG: &str = "ERR the reply would be longer than";
 const ASK_FOR_LESS: &str = "ask for less at a time";
 /// The memory that a collected element takes besides its bytes.
 const ELEMENT_OVERHEAD: u64 = 32;
@@ -44,7 +45,7 @@ impl ReplyLimits {
     #[cold]
     fn refusal(self, advice: &str) -> CommandError {
         let setting = if self.memory < self.output { "reply-memory-max" } else { "client-output-buffer-limit" };
-        CommandError::text(format!("ERR the reply would be longer than {} bytes ({setting}); {advice}", self.bytes()))
+        CommandError::text(format!("{TOO_LONG} {} bytes ({setting}); {advice}", self.bytes()))
     }
 
     /// Fails if a reply of `len` bytes is too long. `advice` ends the error's text.
@@ -80,6 +81,18 @@ impl ReplyLimits {
     }
 }
 
+/// Fails if the response is a refusal for its length. That ends the command's `EXEC` or script, whose
+/// other commands may delete what it should have read. It goes by the text, which alone passes between groups.
+#[inline]
+pub fn check_not_refused(response: &Response) -> CommandResult {
+    match response {
+        Response::Failed(error) if error.as_bytes().starts_with(TOO_LONG.as_bytes()) => {
+            Err(CommandError::bytes([error.as_bytes(), b"; none of the transaction's writes were applied"].concat()))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// The memory that is left for the elements that a command collects for its reply.
 #[derive(Clone, Copy)]
 pub struct ReplyBudget {
@@ -104,13 +117,14 @@ impl ReplyBudget {
 
     /// Counts the reply of one command of an `EXEC`.
     pub fn spend_on_exec(&mut self, response: &Response) -> CommandResult {
+        check_not_refused(response)?;
         let (Response::Raw(bytes) | Response::Bulk(bytes)) = response else { return Ok(()) };
         let is_first = self.spent == 0;
         self.spent += bytes.len() as u64;
         if is_first || self.spent <= self.max {
             return Ok(());
         }
-        Err(self.limits().refusal("none of the transaction's writes were applied; split it"))
+        Err(self.limits().refusal("split it; none of the transaction's writes were applied"))
     }
 
     fn limits(&self) -> ReplyLimits {

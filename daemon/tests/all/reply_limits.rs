@@ -90,7 +90,13 @@ fn a_reply_beyond_the_limit_is_streamed_or_refused_and_changes_nothing() {
         "XRANGE {t}stream - +",
     ] {
         assert_eq!(values_in(&client.cmd(&expand(command))), ELEMENTS, "{command}");
-        assert_refused(&exec(client, [expand(command)]).as_array().unwrap()[0], command);
+        // A program that drains a key must not delete what it has not seen.
+        let commands = ["DEL {t}numbers".to_owned(), expand(command), "DEL {t}numbers".to_owned()];
+        let calls = commands.each_ref().map(|command| format!("redis.pcall('{}')", command.replace(' ', "','")));
+        assert_refused(&client.call(&["EVAL", &calls.join(" "), "0"]), command);
+        assert_refused(&exec(client, commands.iter().cloned().chain(["EVAL return(1) 0".to_owned()])), command);
+        assert_refused(&exec(client, commands), command);
+        assert_eq!(client.integer("EXISTS {t}numbers"), 1, "{command}");
     }
     for first in ["SET {t}written 1", "EVAL redis.call('SET',KEYS[1],1) 1 {t}written"] {
         let gets = (1..=ELEMENTS).map(|nth| format!("GET {{t}}{nth}"));
@@ -125,6 +131,7 @@ fn a_reply_that_can_be_continued_ends_early() {
     let pages = [(); 5].map(|()| read("XREADGROUP GROUP group one STREAMS {t}stream >"));
     assert_eq!(pages, [11, 11, 11, 7, 0]);
     assert_eq!(read("XREADGROUP GROUP group one STREAMS {t}stream 0"), 11);
+    assert_eq!(read("XREADGROUP GROUP group one STREAMS {t}stream {t}stream 0 0"), 12);
     assert_eq!(read("XREADGROUP GROUP group one CLAIM 0 STREAMS {t}stream >"), 11);
     assert_refused(&reader.cmd(&expand("XCLAIM {t}stream group two 0 | #-0")), "XCLAIM");
     assert_eq!(reader.cmd("XPENDING {t}stream group - + 100 one").as_array().unwrap().len(), ELEMENTS);
