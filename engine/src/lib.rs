@@ -57,6 +57,8 @@ pub use client::{
 };
 pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
 pub use corering_base::wait_group::{Awaited, Wakes};
+#[doc(hidden)]
+pub use corering_lsm::Scratch;
 pub use corering_runtime::messages::{MESSAGE_LEN_MAX, MESSAGES_MAX, Message, MessageLevel, Messages};
 pub use encryption::EncryptionKey;
 pub use engine::{Engine, Local};

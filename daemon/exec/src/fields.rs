@@ -12,7 +12,7 @@
 //!  | 1 | field |                                                     the same milliseconds: 8
 //! ```
 
-use corering_engine::{Collection, Edit, Error, Tree};
+use corering_engine::{Collection, Edit, Error, Scratch, Tree};
 
 const FIELDS: usize = 0;
 const TIMES: usize = 1;
@@ -40,7 +40,7 @@ fn expiry_tree<'a>(hash: &Collection<'a>) -> Result<Option<Tree<'a>>, Error> {
 /// A field's expiry time. `None` if the field never expires or does not exist.
 pub fn expiry_of(hash: &Collection<'_>, field: &[u8]) -> Result<Option<u64>, Error> {
     let Some(times) = expiry_tree(hash)? else { return Ok(None) };
-    Ok(times.get(&by_field(field))?.map(decode_ms))
+    Ok(times.get_in(&by_field(field), &Scratch::default())?.map(decode_ms))
 }
 
 /// The earliest expiry time of the hash's fields. It may be in the past.
@@ -106,7 +106,8 @@ impl Budget {
 pub fn remove_expired(hash: &mut Edit<'_>, now_ms: u64, budget: Budget) -> Result<usize, Error> {
     let (mut count, mut bytes) = (0, 0);
     while hash.trees() > TIMES && count < budget.fields && bytes < budget.bytes {
-        let Some(([BY_TIME, rest @ ..], _)) = hash.tree(TIMES).at(0)? else { break };
+        let scratch = Scratch::default();
+        let Some(([BY_TIME, rest @ ..], _)) = hash.tree(TIMES).at_in(0, &scratch)? else { break };
         let Some((at_ms, field)) = rest.split_first_chunk() else { break };
         if u64::from_be_bytes(*at_ms) > now_ms {
             break;

@@ -1,6 +1,6 @@
 //! A read-only view of a key: its value, of any type, and its collection.
 
-use corering_engine::{Bytes, Collection, Edit, Keyspace, Kind, PagesOf, ValueRef, View};
+use corering_engine::{Bytes, Collection, Edit, Keyspace, Kind, PagesOf, Scratch, ValueRef, View};
 
 use super::errors::CommandError;
 use super::fields::{self, Budget};
@@ -48,6 +48,16 @@ pub struct KeyView<'a> {
 impl<'a> KeyView<'a> {
     pub fn new(view: &'a dyn View, keyspace: Keyspace, key: &'a [u8]) -> corering_engine::Result<KeyView<'a>> {
         Ok(KeyView { value: view.value(keyspace, key)?, view, keyspace, key })
+    }
+
+    /// Like [`KeyView::new`], within an operation that may read many keys.
+    pub fn new_in(
+        view: &'a dyn View,
+        keyspace: Keyspace,
+        key: &'a [u8],
+        scratch: &'a Scratch,
+    ) -> corering_engine::Result<KeyView<'a>> {
+        Ok(KeyView { value: view.value_in(keyspace, key, scratch)?, view, keyspace, key })
     }
 
     /// The string. Empty if the key does not exist.

@@ -2,7 +2,7 @@
 //!
 //! Guards: the caller decides how often to yield. The reply does not depend on that.
 
-use corering_engine::{Keyspace, ScanRange, ValueRef};
+use corering_engine::{Keyspace, ScanRange, Scratch, ValueRef};
 use corering_resp::Reply;
 
 use super::cell::Response;
@@ -54,7 +54,8 @@ pub fn visitor_op<K: AsRef<[u8]>>(mut visitor: Box<dyn KeyVisitor>, keys: &[K], 
     Box::new(move |tx| {
         let response = limits.respond(form, |reply| {
             visitor.begin(keys.len(), reply);
-            keys.iter().try_for_each(|key| visitor.visit(&KeyView::new(tx, keyspace, key)?, reply))?;
+            keys.iter()
+                .try_for_each(|key| visitor.visit(&KeyView::new_in(tx, keyspace, key, &Scratch::default())?, reply))?;
             visitor.end(reply);
             Ok(())
         });

@@ -32,7 +32,7 @@ impl WatchedKey {
     }
 
     pub fn capture(tx: &Tx<'_>, keyspace: Keyspace, key: Vec<u8>) -> Result<WatchedKey, Error> {
-        let version = tx.stored(keyspace, &key)?.map(|value| value.version);
+        let version = tx.version(keyspace, &key)?;
         let last_change = tx.last_change(keyspace, &key)?;
         Ok(WatchedKey { keyspace, key, version, last_change, summary: None })
     }
@@ -40,7 +40,7 @@ impl WatchedKey {
     /// A key that was absent, then set and deleted again, also counts as changed, unless no trace
     /// of that remains in the tables.
     pub fn has_changed(&self, tx: &Tx<'_>) -> Result<bool, Error> {
-        let version = tx.stored(self.keyspace, &self.key)?.map(|value| value.version);
+        let version = tx.version(self.keyspace, &self.key)?;
         let is_written = version != self.version || tx.last_change(self.keyspace, &self.key)? > self.last_change;
         Ok(match &self.summary {
             Some((summarize, before)) if is_written => {

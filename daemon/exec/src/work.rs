@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 
 use corering_engine::services::Call;
-use corering_engine::{BATCH_BYTES_MAX, Error, Expiry, Guard, Keyspace, Prefetcher, Tx, ValueRef};
+use corering_engine::{BATCH_BYTES_MAX, Error, Expiry, Guard, Keyspace, Prefetcher, Scratch, Tx, ValueRef};
 use corering_resp::{OwnedRequest, Reply, Request};
 
 use super::blocked_clients::BlockedClients;
@@ -379,7 +379,8 @@ fn inspect_op(
 ) -> Operation {
     let (keyspace, form, limits) = (ctx.keyspace(), ctx.form(), ctx.reply_limits());
     Box::new(move |tx| {
-        let found = KeyView::new(tx, keyspace, &key)?;
+        let scratch = Scratch::default();
+        let found = KeyView::new_in(tx, keyspace, &key, &scratch)?;
         Ok((limits.respond(form, |reply| f(&found, reply)), Vec::new()))
     })
 }

@@ -146,3 +146,54 @@ fn an_mset_above_the_limit_is_refused_without_being_copied() {
     assert!(grown < 220, "{grown} MiB");
     assert_eq!(client.integer("DBSIZE"), 0);
 }
+
+#[test]
+fn a_command_does_not_keep_all_the_blocks_that_it_reads() {
+    const ENTRIES: usize = 2_000;
+    let (dir, flags) = (tempfile::tempdir().unwrap(), flags("32mb", &["--reply-memory-max", "2mb"]));
+    let mut server = Server::start_in(dir.path(), &flags);
+    let mut client = server.client();
+    for nth in 1..=ENTRIES {
+        let (number, value) = (nth.to_string(), format!("{nth:05}").repeat(10_000));
+        let commands: [&[&str]; 5] = [
+            &["SET", &number, &value],
+            &["RPUSH", "list", &value],
+            &["HSET", "hash", &number, &value],
+            &["GEOADD", "zset", &format!("0.{nth:04}"), "0", &value],
+            &["XADD", "stream", &number, "field", &value],
+        ];
+        client.send_raw(&commands.map(encode).concat()).unwrap();
+        commands.iter().for_each(|_| assert!(!client.reply().unwrap().is_error()));
+    }
+    client.ok("XGROUP CREATE stream group 0");
+    assert!(server.stop().success());
+
+    let server = Server::start_in(dir.path(), &flags);
+    let (client, all) = (&mut server.client(), (1..=ENTRIES).fold(String::new(), |all, nth| format!("{all} {nth}")));
+    let grown = peak_growth_mib(&server, || {
+        let source = "local n = 0 for i = 1, 2000 do n = n + redis.call('STRLEN', i) end return n";
+        assert_eq!(flat(&client.call(&["EVAL", source, "0"])), "100000000");
+        client.ok("MULTI");
+        (1..=ENTRIES).for_each(|nth| assert_eq!(client.text(&format!("GETRANGE {nth} 0 4")), "QUEUED"));
+        assert!(flat(&client.cmd("EXEC")).ends_with("01999 02000"));
+        for (command, reply) in [
+            ("LPOS list none COUNT 0", ""),
+            ("LREM list 0 none", "0"),
+            ("LINSERT list BEFORE none new", "-1"),
+            ("HSCAN hash 0 COUNT 9999 NOVALUES", "0 1 10 100 1000 1001"),
+            ("HMGET hash *", "ERR the reply would be longer"),
+            ("HRANDFIELD hash 1999 WITHVALUES", "ERR the reply would be longer"),
+            ("ZRANDMEMBER zset 1999", "ERR the reply would be longer"),
+            ("GEOSEARCH zset FROMLONLAT 1 0 BYRADIUS 200 km COUNT 1", "0200002000"),
+            ("XINFO STREAM stream FULL COUNT 0", "ERR the reply would be longer"),
+            ("XCLAIM stream group one 0 * FORCE JUSTID", "1-0 2-0"),
+            ("HDEL hash *", "2000"),
+            ("ZREMRANGEBYSCORE zset -inf +inf", "2000"),
+        ] {
+            let got = flat(&client.cmd(&command.replace(" *", &all)));
+            assert!(got.starts_with(reply) && got.is_empty() == reply.is_empty(), "{command}: {got:.100}");
+        }
+    });
+    assert!(grown < 70, "{grown} MiB; each type has 100 MB");
+    assert_eq!(client.integer("EXISTS hash zset"), 0);
+}

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use corering_acl::glob;
-use corering_engine::{Collection, Direction, Tree};
+use corering_engine::{Collection, Direction, Scratch, Tree};
 use corering_exec::context::CommandContext;
 use corering_exec::cursors::{Cursors, ScanPosition};
 use corering_exec::errors::{CommandError, CommandResult};
@@ -266,7 +266,8 @@ pub fn reply_random(
     let in_pairs = with_values && reply.form().is_resp3();
     reply.array(if with_values && !in_pairs { 2 * chosen.len() } else { chosen.len() });
     for index in chosen {
-        let Some((key, found)) = tree.at(index)? else { continue };
+        let scratch = Scratch::default();
+        let Some((key, found)) = tree.at_in(index, &scratch)? else { continue };
         if in_pairs {
             reply.array(2);
         }

@@ -161,6 +161,13 @@ impl BlockCache {
         Some(IndexReservation { budget, bytes, has_fences, has_copy })
     }
 
+    /// Whether the budget is exceeded by more than a running eviction explains, because a reader still
+    /// holds the caches that were replaced.
+    #[inline]
+    pub(super) fn is_overfull(&self) -> bool {
+        self.budget.get().is_some_and(|budget| budget.used() > budget.max.saturating_add(budget.max / 4))
+    }
+
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Relaxed)
     }

@@ -83,19 +83,28 @@ impl Table {
 
     /// Returns the block of a large value. It enters the block cache only at its second read.
     pub(super) fn block_of_value(&self, number: usize, on_miss: OnMiss) -> Result<VerifiedBlock<'_>> {
-        let handle = self.block_handle(number)?;
+        Ok(match self.block_uncached(self.block_handle(number)?, number, on_miss)? {
+            VerifiedBlock::Owned(block) if !self.cache().is_overfull() && self.cache().record_uncached_read(number) => {
+                VerifiedBlock::InPlace(self.cache().put(number, block).block())
+            }
+            block => block,
+        })
+    }
+
+    /// Returns a verified block without adding it to the block cache.
+    pub(super) fn block_uncached(
+        &self,
+        handle: BlockHandle,
+        number: usize,
+        on_miss: OnMiss,
+    ) -> Result<VerifiedBlock<'_>> {
         if let Some(decompressed) = self.cache().get(number) {
             return Ok(VerifiedBlock::InPlace(decompressed.block()));
         }
         if self.is_in_place(handle, number) {
             return self.block_in_place(handle, number).map(VerifiedBlock::InPlace);
         }
-        Ok(match self.load_block(handle, number, on_miss)? {
-            VerifiedBlock::Owned(block) if self.cache().record_uncached_read(number) => {
-                VerifiedBlock::InPlace(self.cache().put(number, block).block())
-            }
-            block => block,
-        })
+        self.load_block(handle, number, on_miss)
     }
 
     /// Fails with a miss if a read of the block would wait for the disk.

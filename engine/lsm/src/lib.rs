@@ -44,6 +44,7 @@ pub mod run_builder;
 pub mod sample;
 mod scan_values;
 mod scan_window;
+mod scratch;
 mod sections;
 mod skiplist;
 mod skiplist_index;
@@ -71,6 +72,7 @@ pub use mem_cursor::MemCursor;
 pub use memtable::{KeyOrder, MemWriter, Memtable};
 pub use multi_get::TOGETHER;
 pub use node::NewVersion;
+pub use scratch::Scratch;
 pub use sorted::SortStep;
 
 /// The result of looking up a key at some version. The reader must check the value's expiry.

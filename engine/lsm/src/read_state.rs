@@ -10,7 +10,6 @@ use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_runtime::OnMiss;
 
-use super::Lookup;
 use super::file::{ReadPurpose, Table};
 use super::mem_cursor::MemCursor;
 use super::memtable::Memtable;
@@ -20,6 +19,7 @@ use super::range_tombstones::RangeTombstones;
 use super::source::{Cursor, Source};
 use super::table_cursor::RunCursor;
 use super::table_set::TableSet;
+use super::{Lookup, Scratch};
 
 /// The sources of a shard, newest first: the active memtable, sealed memtables, and SSTables. All
 /// memtables use the same hash seed.
@@ -55,7 +55,7 @@ impl ReadState {
 
     /// The commit of the key's newest version at or before `at`. It reads no large value.
     pub fn version(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Result<Option<CommitTs>> {
-        Ok(self.get_stored(keyspace, key, at, OnMiss::Wait)?.version())
+        Ok(self.get_stored_in(keyspace, key, at, &Scratch::default())?.version())
     }
 
     /// The key's hash in the memtables.
@@ -70,7 +70,7 @@ impl ReadState {
 
     /// Looks in the active memtable, and then calls `older` with that hash.
     #[inline(always)]
-    fn find<'a>(
+    pub(super) fn find<'a>(
         &'a self,
         keyspace: Keyspace,
         key: &[u8],
@@ -85,7 +85,7 @@ impl ReadState {
     }
 
     #[inline(never)]
-    fn get_older_value(
+    pub(super) fn get_older_value(
         &self,
         keyspace: Keyspace,
         key: &[u8],
@@ -98,7 +98,7 @@ impl ReadState {
 
     /// Continues a lookup that missed in the active memtable.
     #[inline(never)]
-    fn get_older(
+    pub(super) fn get_older(
         &self,
         keyspace: Keyspace,
         key: &[u8],

@@ -15,9 +15,9 @@ use corering_format::compressed::{DecompressedBlock, VerifiedBlock};
 use corering_format::value_reference::referenced_len;
 use corering_runtime::OnMiss;
 
-use super::Lookup;
 use super::file::{ReadPurpose, Table};
 use super::table_set::Run;
+use super::{Lookup, Scratch};
 
 /// The value tables of a shard, ordered by their oldest commits. Cheap to clone.
 ///
@@ -160,6 +160,24 @@ impl ValueTables {
         let block = table.block_at(table.block_handle(number)?, number, on_miss)?;
         check_len(table, number, block, stored)?;
         Ok(Lookup::Found(value_in(block, stored)))
+    }
+
+    /// Like [`ValueTables::resolve`], but keeps the value in `scratch` instead of the block cache.
+    pub(super) fn resolve_in<'a>(
+        &'a self,
+        keyspace: Keyspace,
+        key: &[u8],
+        found: Lookup<'a>,
+        on_miss: OnMiss,
+        scratch: &'a Scratch,
+    ) -> Result<Lookup<'a>> {
+        let stored = match found {
+            Lookup::Found(stored) if is_reference(&stored) => stored,
+            found => return Ok(found),
+        };
+        let (table, number) = self.locate(keyspace, key, stored.version, on_miss)?;
+        let block = scratch.keep(table, number, table.block_uncached(table.block_handle(number)?, number, on_miss)?);
+        check_len(table, number, block, stored).map(|()| Lookup::Found(value_in(block, stored)))
     }
 
     /// Reads the value of a reference for a caller that does not keep it.

@@ -14,9 +14,11 @@ use corering_format::block::Op;
 use corering_format::damage::Damage;
 use corering_format::page::{PAGE_KEY_TAIL, PAGES, Stub, TOP, page_key};
 use corering_format::record::OpRef;
+use corering_lsm::Scratch;
 use corering_lsm::collection::recent::OpenCollection;
 use corering_lsm::collection::{Collection, Edit, Pages, PagesOf, View, WorkingCopy, edit_mismatch_error};
 use corering_lsm::merge::Direction;
+use corering_runtime::OnMiss;
 
 use super::edits::drain_changed_pages;
 use super::tx::{Tx, check_sizes};
@@ -56,6 +58,10 @@ impl Prefetcher<'_> {
 impl View for Tx<'_> {
     fn value(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>> {
         self.stored(keyspace, key)
+    }
+
+    fn value_in<'a>(&'a self, keyspace: Keyspace, key: &[u8], scratch: &'a Scratch) -> Result<Option<ValueRef<'a>>> {
+        self.read(keyspace, key, |part| part.state.look_up_in(keyspace, key, part.read_ts, OnMiss::Wait, scratch))
     }
 
     fn shard_of(&self, key: &[u8]) -> ShardId {

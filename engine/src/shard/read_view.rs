@@ -6,10 +6,10 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace, Kind, ShardId};
 use corering_base::now::Now;
 use corering_base::value::ValueRef;
-use corering_lsm::Lookup;
 use corering_lsm::collection::View;
 use corering_lsm::read_state::ReadState;
 use corering_lsm::value_tables::is_reference;
+use corering_lsm::{Lookup, Scratch};
 use corering_runtime::{Clock, ColdRange, OnMiss};
 
 use crate::prepared::{INTENT_CONFLICT, IntentSet};
@@ -59,12 +59,12 @@ impl<'a> Look<'a> {
     }
 
     #[inline(always)]
-    fn read(
-        &self,
+    fn read<'s>(
+        &'s self,
         keyspace: Keyspace,
         key: &[u8],
-        look_up: impl FnOnce() -> Result<Lookup<'a>>,
-    ) -> Result<Option<ValueRef<'a>>> {
+        look_up: impl FnOnce() -> Result<Lookup<'s>>,
+    ) -> Result<Option<ValueRef<'s>>> {
         if !self.intents.is_empty() && self.intents.holds_read(keyspace, key, self.at, self.clock) {
             return Err(INTENT_CONFLICT);
         }
@@ -82,6 +82,10 @@ impl<'a> Look<'a> {
 impl View for Look<'_> {
     fn value(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>> {
         self.read(keyspace, key, || self.state.look_up(keyspace, key, self.at, self.on_miss))
+    }
+
+    fn value_in<'a>(&'a self, keyspace: Keyspace, key: &[u8], scratch: &'a Scratch) -> Result<Option<ValueRef<'a>>> {
+        self.read(keyspace, key, || self.state.look_up_in(keyspace, key, self.at, self.on_miss, scratch))
     }
 
     fn shard_of(&self, _: &[u8]) -> ShardId {

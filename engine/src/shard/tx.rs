@@ -24,7 +24,7 @@ use corering_lsm::merge::Direction;
 use corering_lsm::merged_scan::{MergedScan, OwnershipFilter, ScanPart};
 use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
-use corering_lsm::{KeyCount, KeyCounter, Lookup};
+use corering_lsm::{KeyCount, KeyCounter, Lookup, Scratch};
 use corering_runtime::{Clock, OnMiss};
 use corering_txn::TxNumber;
 use corering_txn::key_locks::KeyLocks;
@@ -261,7 +261,7 @@ impl<'a> Tx<'a> {
 
     /// Returns this operation's own write of the key, or else what `look_up` finds in its shard.
     #[inline(always)]
-    fn read<'s>(
+    pub(super) fn read<'s>(
         &'s self,
         keyspace: Keyspace,
         key: &[u8],
@@ -289,10 +289,17 @@ impl<'a> Tx<'a> {
     /// Whether the key exists. A key in a corrupt block counts as existing, so that it can be
     /// deleted.
     pub fn has(&self, keyspace: Keyspace, key: &[u8]) -> Result<bool> {
-        match self.read(keyspace, key, |part| part.state.get_stored(keyspace, key, part.read_ts, OnMiss::Wait)) {
+        match self.version(keyspace, key) {
             Err(Error::Corrupt { .. }) => Ok(true),
-            found => Ok(found?.is_some()),
+            version => Ok(version?.is_some()),
         }
+    }
+
+    /// The version of the key's value, if it exists. It reads no large value.
+    pub fn version(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<CommitTs>> {
+        let scratch = Scratch::default();
+        let found = self.read(keyspace, key, |part| part.state.get_stored_in(keyspace, key, part.read_ts, &scratch))?;
+        Ok(found.map(|value| value.version))
     }
 
     /// Calls `f` for each key of `range` on the locked shards, in key order, until it returns
@@ -603,8 +610,7 @@ impl<'a> Tx<'a> {
     /// do not count.
     pub fn last_change(&self, keyspace: Keyspace, key: &[u8]) -> Result<CommitTs> {
         let part = self.shard_for(key)?;
-        let last = part.state.get_stored(keyspace, key, part.read_ts, OnMiss::Wait)?;
-        Ok(last.version().unwrap_or(CommitTs::ZERO))
+        Ok(part.state.version(keyspace, key, part.read_ts)?.unwrap_or(CommitTs::ZERO))
     }
 
     /// Marks the operation as refused. Its reply waits only until the last changes of these keys

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use corering_engine::Scratch;
 use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
@@ -112,7 +113,7 @@ fn set_expiries(
     let is_past = at_ms <= cell.now_ms();
     let results: Vec<i64> = cell.edit_fields(if is_past { "hdel" } else { "hexpire" }, fields.iter(), |hash| {
         let mut apply = |field: &[u8]| -> Result<i64, CommandError> {
-            if hash.tree(0).get(field)?.is_none() {
+            if !hash.tree(0).contains(field)? {
                 return Ok(NO_FIELD);
             }
             let before = hash.look(|hash| expiry_of(hash, field))?;
@@ -184,7 +185,7 @@ fn reply_expiries<'a>(request: Request<'a>, convert: impl Fn(u64) -> u64 + Send 
             let (fields, values) = (parse_fields(owned_request.request())?, hash.tree(0)?);
             reply.array(fields.len());
             for field in fields.iter() {
-                reply.integer(match (values.get(field)?, expiry_of(hash, field)?) {
+                reply.integer(match (values.get_in(field, &Scratch::default())?, expiry_of(hash, field)?) {
                     (None, _) => NO_FIELD,
                     (Some(_), None) => NO_TTL,
                     (Some(_), Some(at_ms)) => convert(at_ms) as i64,
@@ -220,7 +221,7 @@ fn persist(cell: &mut KeyCell<'_, '_>, fields: Request<'_>) -> Result<Vec<i64>, 
     }
     cell.edit_fields("hpersist", fields.iter(), |hash| {
         let mut apply = |field: &[u8]| -> Result<i64, CommandError> {
-            if hash.tree(0).get(field)?.is_none() {
+            if !hash.tree(0).contains(field)? {
                 return Ok(NO_FIELD);
             }
             if hash.look(|hash| expiry_of(hash, field))?.is_none() {
@@ -250,7 +251,7 @@ fn get_values(
 ) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
     cell.found()?.with_fields(fields.iter(), |hash| {
         let hash = hash.tree(0)?;
-        fields.iter().map(|field| copy_value(hash.get(field)?, &mut budget)).collect()
+        fields.iter().map(|field| copy_value(hash.get_in(field, &Scratch::default())?, &mut budget)).collect()
     })
 }
 
@@ -269,7 +270,7 @@ fn take_fields(
     }
     cell.edit_fields("hdel", fields.iter(), |hash| {
         let mut take_one = |field: &[u8]| {
-            let value = copy_value(hash.tree(0).get(field)?, &mut budget)?;
+            let value = copy_value(hash.tree(0).get_in(field, &Scratch::default())?, &mut budget)?;
             remove(hash, field)?;
             Ok::<_, CommandError>(value)
         };
@@ -315,9 +316,7 @@ fn hsetex<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         if let Some(must_exist) = options.must_exist {
             let condition_met = cell.found()?.with_fields(names(), |hash| {
                 let hash = hash.tree(0)?;
-                names().try_fold(true, |condition_met, field| {
-                    Ok(condition_met && hash.get(field)?.is_some() == must_exist)
-                })
+                names().try_fold(true, |condition_met, field| Ok(condition_met && hash.contains(field)? == must_exist))
             })?;
             if !condition_met {
                 return Ok(Response::Integer(0));

@@ -1,5 +1,6 @@
 //! Commands on hashes: fields and their values under one key.
 
+use corering_engine::Scratch;
 use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::entry_range::{EntryRange, FindRangeFn, ReplyShape};
@@ -158,7 +159,7 @@ fn hsetnx<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     Work::update_with_args(request, |cell, request| {
         cell.edit_fields("hset", [request.arg(2)], |hash| {
             let (field, value) = (request.arg(2), request.arg(3));
-            if hash.tree(0).get(field)?.is_some() {
+            if hash.tree(0).contains(field)? {
                 return Ok(Response::Integer(0));
             }
             hash.put(0, field, value)?;
@@ -217,7 +218,7 @@ fn hincrbyfloat<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> 
 /// Calls `f` with the value of the field that the request names.
 fn with_field_value(found: &KeyView<'_>, request: Request<'_>, f: impl FnOnce(Option<&[u8]>)) -> CommandResult {
     found.with_fields([request.arg(2)], |hash| {
-        f(hash.tree(0)?.get(request.arg(2))?);
+        f(hash.tree(0)?.get_in(request.arg(2), &Scratch::default())?);
         Ok(())
     })
 }
@@ -253,7 +254,7 @@ fn hmget<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
             let (hash, fields) = (hash.tree(0)?, request.skip(2));
             reply.array(fields.len());
             for field in fields.iter() {
-                reply_value(hash.get(field)?, reply);
+                reply_value(hash.get_in(field, &Scratch::default())?, reply);
             }
             Ok(())
         })

@@ -1,6 +1,6 @@
 //! Commands on lists: pushing at either end, and access by index or value.
 
-use corering_engine::{Direction, Edit, Error, Tree};
+use corering_engine::{Direction, Edit, Error, Scratch, Tree};
 use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::entry_range::{EntryRange, FindRangeFn, ReplyShape};
@@ -178,7 +178,8 @@ fn lindex<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
             let list = list.tree(0)?;
             // As in Redis, the index is validated only if the list exists.
             let at = if list.is_empty() { None } else { resolve_index(integer(request.arg(2))?, list.len()) };
-            match at.map(|at| list.at(at)).transpose()?.flatten() {
+            let scratch = Scratch::default();
+            match at.map(|at| list.at_in(at, &scratch)).transpose()?.flatten() {
                 Some((_, element)) => reply.bulk(element),
                 None => reply.null(),
             }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use corering_engine::{Direction, Keyspace, Tx};
+use corering_engine::{Direction, Keyspace, Scratch, Tx};
 use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::entry_range::{EntryRange, FindRangeFn, ReplyShape};
@@ -161,7 +161,7 @@ fn srem<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
 fn sismember<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     Work::inspect_with_args(request, |found, request, reply| {
         found.with_collection(SET, |set| {
-            reply.integer(i64::from(set.tree(0)?.get(request.arg(2))?.is_some()));
+            reply.integer(i64::from(set.tree(0)?.contains(request.arg(2))?));
             Ok(())
         })
     })
@@ -173,7 +173,7 @@ fn smismember<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
             let (set, members) = (set.tree(0)?, request.skip(2));
             reply.array(members.len());
             for member in members.iter() {
-                reply.integer(i64::from(set.get(member)?.is_some()));
+                reply.integer(i64::from(set.contains(member)?));
             }
             Ok(())
         })
@@ -209,7 +209,7 @@ fn spop<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
             indexes.sort_unstable_by_key(|index| std::cmp::Reverse(*index));
             let (mut popped, mut budget) = (Vec::with_capacity(indexes.len()), limits.budget());
             for index in indexes {
-                popped.extend(set.tree(0).at(index)?.map(|(member, _)| member.to_vec()));
+                popped.extend(set.tree(0).at_in(index, &Scratch::default())?.map(|(member, _)| member.to_vec()));
                 budget.spend(popped.last().map_or(0, Vec::len))?;
                 set.remove_at(0, index)?;
             }
@@ -256,7 +256,7 @@ fn smove<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
             if from.has_other_type(SET) || KeyView::new(tx, keyspace, &target)?.has_other_type(SET) {
                 return Err(CommandError::WRONG_TYPE);
             }
-            let exists = from.with_collection(SET, |set| Ok(set.tree(0)?.get(&member)?.is_some()))?;
+            let exists = from.with_collection(SET, |set| Ok(set.tree(0)?.contains(&member)?))?;
             if !exists || source == target {
                 return Ok((Response::Integer(i64::from(exists)), Vec::new()));
             }
@@ -265,7 +265,7 @@ fn smove<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
             let source_notification = cell.into_notification();
             let mut cell = KeyCell::new(tx, keyspace, &target, notifies);
             cell.edit(SET, "sadd", |set| {
-                if set.tree(0).get(&member)?.is_none() {
+                if !set.tree(0).contains(&member)? {
                     set.put(0, &member, &[])?;
                 }
                 Ok(())
@@ -334,7 +334,7 @@ impl SetOp {
             let set = set.tree(0)?;
             set.walk(0..set.len(), Direction::Forward, |member, _| {
                 let is_in =
-                    |other: &KeyView<'_>| other.with_collection(SET, |set| Ok(set.tree(0)?.get(member)?.is_some()));
+                    |other: &KeyView<'_>| other.with_collection(SET, |set| Ok(set.tree(0)?.contains(member)?));
                 for other in others {
                     match is_in(other) {
                         Ok(is_in) if is_in == must_contain => {}

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use corering_engine::{Collection, Direction, Edit, Error, Keyspace, Tree, Tx};
+use corering_engine::{Collection, Direction, Edit, Error, Keyspace, Scratch, Tree, Tx};
 use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::errors::{CommandError, CommandResult};
@@ -191,7 +191,8 @@ impl GroupReader {
             delivery_order::oldest(stream, &self.group, latest_ms.max(PendingEntry::RELEASED_END - 1), self.count)?;
         for (claimed, before) in idle.iter().enumerate() {
             let id = before.id.to_bytes();
-            let fields = stream.tree(ENTRIES).get(&id)?.unwrap_or_default();
+            let scratch = Scratch::default();
+            let fields = stream.tree(ENTRIES).get_in(&id, &scratch)?.unwrap_or_default();
             if !budget.admits(fields.len()) {
                 return Ok(claimed as u64);
             }
@@ -279,8 +280,11 @@ impl GroupReader {
         record_consumer_attempt(cell, &self.group, &self.consumer, false)?;
         cell.edit_without_event(STREAM, |stream| {
             for (at, pending) in own_pending.iter().enumerate() {
-                if let Some(len) = stream.tree(ENTRIES).get(&pending.id.to_bytes())?.map(<[u8]>::len) {
-                    if !budget.admits(len) {
+                if let Some(len) =
+                    stream.tree(ENTRIES).get_in(&pending.id.to_bytes(), &Scratch::default())?.map(<[u8]>::len)
+                {
+                    // An empty list would say that nothing is pending.
+                    if !budget.admits(len) && at > 0 {
                         own_pending.truncate(at);
                         break;
                     }
@@ -304,7 +308,7 @@ impl GroupReader {
 }
 
 fn reply_pending_entry(entries: &Tree<'_>, id: StreamId, reply: &mut Reply<'_>) -> CommandResult {
-    match entries.get(&id.to_bytes())? {
+    match entries.get_in(&id.to_bytes(), &Scratch::default())? {
         Some(value) => reply_entry(reply, &id.to_bytes(), value),
         None => {
             reply.array(2);
@@ -527,7 +531,8 @@ fn xclaim<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
             let (mut claimed, mut budget) = (Vec::new(), limits.budget());
             for id in ids {
                 let before = get_pending(&stream.tree(METADATA), group, id)?;
-                let Some(len) = stream.tree(ENTRIES).get(&id.to_bytes())?.map(<[u8]>::len) else {
+                let Some(len) = stream.tree(ENTRIES).get_in(&id.to_bytes(), &Scratch::default())?.map(<[u8]>::len)
+                else {
                     // The entry was deleted, so no consumer can process it.
                     remove_pending(stream, group, id)?;
                     continue;
@@ -617,7 +622,7 @@ fn xautoclaim<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> 
                     return false;
                 }
                 examined += 1;
-                match entries.get(&pending.id.to_bytes()) {
+                match entries.get_in(&pending.id.to_bytes(), &Scratch::default()) {
                     Ok(entry) if entry.is_none() || pending.is_idle_for(min_idle, now_ms) => {
                         if !budget.admits(entry.filter(|_| !just_id).map_or(0, <[u8]>::len)) {
                             next = pending.id;

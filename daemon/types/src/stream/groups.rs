@@ -3,7 +3,7 @@
 //!
 //! Groups are stored in the stream's metadata tree (`layout.rs`).
 
-use corering_engine::{Direction, Edit, Error, Tree};
+use corering_engine::{Direction, Edit, Error, Scratch, Tree};
 use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
@@ -132,7 +132,7 @@ fn pending_key(group: &[u8], id: StreamId) -> Vec<u8> {
 }
 
 pub fn get_pending(metadata: &Tree<'_>, group: &[u8], id: StreamId) -> Result<Option<PendingEntry>, Error> {
-    Ok(metadata.get(&pending_key(group, id))?.map(|value| PendingEntry::decode(id, value)))
+    Ok(metadata.get_in(&pending_key(group, id), &Scratch::default())?.map(|value| PendingEntry::decode(id, value)))
 }
 
 /// Calls `f` for a group's pending entries, starting at ID `from`, until it returns false.

@@ -74,7 +74,7 @@ pub fn xnack<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
             for id in &nack.ids {
                 let before = match get_pending(&stream.tree(METADATA), group, *id)? {
                     Some(before) => before.delivery_count,
-                    None if nack.force && stream.tree(ENTRIES).get(&id.to_bytes())?.is_some() => 0,
+                    None if nack.force && stream.tree(ENTRIES).contains(&id.to_bytes())? => 0,
                     None => continue,
                 };
                 let count = match nack.count {

@@ -1,6 +1,6 @@
 //! Stream trimming: parses the options of XADD and XTRIM, and removes old entries.
 
-use corering_engine::{Edit, Error};
+use corering_engine::{Edit, Error, Scratch};
 use corering_exec::cell::KeyCell;
 use corering_exec::config::Settings;
 use corering_exec::errors::CommandError;
@@ -162,7 +162,11 @@ impl Trim {
     fn remove_one_by_one(self, stream: &mut Edit<'_>, max_count: u64) -> Result<u64, Error> {
         let (references, mut retained, mut removed) = (GroupRefs::load(&stream.tree(METADATA))?, 0, 0);
         while removed < max_count {
-            let Some(id) = stream.tree(ENTRIES).at(retained)?.map(|(id, _)| StreamId::from_bytes(id)) else { break };
+            let Some(id) =
+                stream.tree(ENTRIES).at_in(retained, &Scratch::default())?.map(|(id, _)| StreamId::from_bytes(id))
+            else {
+                break;
+            };
             let is_undelivered = self.policy == RefPolicy::Acked && id > references.delivered;
             if is_undelivered || matches!(self.strategy, TrimStrategy::MinId(end) if id >= end) {
                 break;

@@ -4,7 +4,7 @@
 //! Guards: the cost of looking up members is proportional to their number, however large the input
 //! is.
 
-use corering_engine::{Direction, Error, Tree};
+use corering_engine::{Direction, Error, Scratch, Tree};
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::{CollectionType, KeyView, SET, SORTED_SET};
 
@@ -62,7 +62,7 @@ impl<'a> Operand<'a> {
 /// Returns the score of each member in `tree`. Trailing members that have no score may be omitted.
 fn scores_in(tree: Tree<'_>, members: &ScoredMembers) -> Result<Vec<Option<f64>>, Error> {
     if members.len() as u64 * LOOKUP_COST < tree.len() {
-        return members.iter().map(|(member, _)| Ok(tree.get(member)?.map(score_of))).collect();
+        return members.iter().map(|(member, _)| Ok(tree.get_in(member, &Scratch::default())?.map(score_of))).collect();
     }
     let mut scores = Vec::with_capacity(members.len());
     tree.walk(0..tree.len(), Direction::Forward, |current, score| {

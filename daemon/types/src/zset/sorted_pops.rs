@@ -1,6 +1,6 @@
 //! Commands that pop members from sorted sets, including the blocking variants.
 
-use corering_engine::Direction;
+use corering_engine::{Direction, Scratch};
 use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
@@ -48,7 +48,10 @@ impl blocking::PopEnd for ScoreEnd {
             while (popped.len() as u64) < count {
                 let members = zset.tree(BY_SCORE);
                 let rank = if self == ScoreEnd::Min { 0 } else { members.len().saturating_sub(1) };
-                let Some((score, member)) = members.at(rank)?.map(|(key, _)| decode_order_key(key)) else { break };
+                let scratch = Scratch::default();
+                let Some((score, member)) = members.at_in(rank, &scratch)?.map(|(key, _)| decode_order_key(key)) else {
+                    break;
+                };
                 budget.spend(member.len())?;
                 let member = member.to_vec();
                 zset.remove_at(BY_SCORE, rank)?;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use corering_engine::{Collection, Direction, Error, Keyspace, Tree, Tx};
+use corering_engine::{BATCH_BYTES_MAX, Collection, Direction, Error, Keyspace, Tree, Tx, VALUE_LEN_MAX};
 use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::entry_range::{EntryRange, ReplyShape};
@@ -303,13 +303,18 @@ pub fn zlexcount<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'
 }
 
 /// Returns the members in a range, with their scores.
-fn members_of(zset: &Collection<'_>, entry_range: &EntryRange) -> Result<ScoredMembers, Error> {
-    let mut members = ScoredMembers::new();
+/// Fails as soon as they have more than `bytes_max`, which no write could hold.
+fn members_of(zset: &Collection<'_>, entry_range: &EntryRange, bytes_max: usize) -> Result<ScoredMembers, Error> {
+    let (mut members, mut bytes) = (ScoredMembers::new(), 0);
     zset.tree(entry_range.tree)?.walk(entry_range.ranks.clone(), entry_range.direction, |key, _| {
         let (score, member) = decode_order_key(key);
         members.push((member.to_vec(), score));
-        true
+        bytes += member.len();
+        bytes <= bytes_max
     })?;
+    if bytes > bytes_max {
+        return Err(Error::BatchTooLarge { bytes: bytes as u64, max: bytes_max as u64 });
+    }
     Ok(members)
 }
 
@@ -321,7 +326,7 @@ pub fn zrangestore<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult
         let request = owned_request.request();
         let members = KeyView::new(tx, keyspace, request.arg(2))?.with_collection(SORTED_SET, |zset| {
             let entry_range = parse_range(request.skip(3), IMPLIED)?.0.find(zset)?;
-            Ok(members_of(zset, &entry_range)?)
+            Ok(members_of(zset, &entry_range, VALUE_LEN_MAX)?)
         });
         lift_engine_error(
             members.and_then(|members| store(tx, keyspace, request.arg(1), "zrangestore", &members, notifies)),
@@ -351,9 +356,15 @@ fn remove_range<'a>(_: &CommandContext, request: Request<'a>, by: RangeBy, event
         let request = owned_request.request();
         let members = cell.found()?.with_collection(SORTED_SET, |zset| {
             let entry_range = RangeSpec::new(by, request.arg(2), request.arg(3)).find(zset)?;
-            Ok(members_of(zset, &entry_range)?)
+            let is_all = entry_range.len() as u64 == zset.tree(BY_SCORE)?.len();
+            Ok((!is_all).then(|| members_of(zset, &entry_range, BATCH_BYTES_MAX)).transpose()?)
         })?;
         cell.edit(SORTED_SET, event, |zset| {
+            let Some(members) = members else {
+                let len = zset.tree(BY_SCORE).len();
+                (0..zset.trees()).try_for_each(|tree| zset.remove_range(tree, 0..len))?;
+                return Ok(Response::Integer(len as i64));
+            };
             members.iter().try_for_each(|(member, _)| remove(zset, member).map(drop))?;
             Ok(Response::Integer(members.len() as i64))
         })

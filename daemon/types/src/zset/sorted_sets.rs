@@ -5,7 +5,7 @@
 
 use std::cmp::Ordering;
 
-use corering_engine::{Collection, Edit, Error, Prefetcher, Tree};
+use corering_engine::{Collection, Edit, Error, Prefetcher, Scratch, Tree};
 use corering_exec::batch_ops::PREFETCHED_MAX;
 use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
@@ -206,7 +206,7 @@ pub fn decode_score(score: &[u8]) -> f64 {
 }
 
 pub fn get_score(zset: &Tree<'_>, member: &[u8]) -> Result<Option<f64>, Error> {
-    Ok(zset.get(member)?.map(decode_score))
+    Ok(zset.get_in(member, &Scratch::default())?.map(decode_score))
 }
 
 /// Fills an empty sorted set with distinct members. Each tree receives them in its own order, so

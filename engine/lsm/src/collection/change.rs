@@ -11,6 +11,7 @@ use corering_format::page::{Child, PAGE_HEAD, Page, PageEntry, PageRef};
 use super::edit::page_bytes;
 use super::tree::{Pages, child_for_key, child_of, entries_below, load, missing_page_error};
 use super::working_copy::PageCache;
+use crate::Scratch;
 
 /// Minimum entries in each half of a split inner page, however large they are. With fewer, the tree
 /// would grow without bound.
@@ -75,6 +76,13 @@ impl Pages for TreeEditor<'_> {
         match self.cache.get(number) {
             Some(page) => Ok(page.map(|page| page.view().bytes())),
             None => self.pages.page(number),
+        }
+    }
+
+    fn page_in<'a>(&'a self, number: u64, scratch: &'a Scratch) -> Result<Option<&'a [u8]>> {
+        match self.cache.get(number) {
+            Some(page) => Ok(page.map(|page| page.view().bytes())),
+            None => self.pages.page_in(number, scratch),
         }
     }
 
@@ -220,7 +228,7 @@ impl TreeEditor<'_> {
     }
 
     fn load(&self, number: u64, parent_level: u8) -> Result<Page> {
-        load(self, number, parent_level).map(PageRef::to_page)
+        load(self, number, parent_level, Some(&Scratch::default())).map(PageRef::to_page)
     }
 
     /// Takes a page out for modification. The caller must put it back.
@@ -288,7 +296,9 @@ impl TreeEditor<'_> {
         let (Some(one), Some(other)) = (entries.nth(left), entries.next()) else { return Ok(false) };
         let (into, from) = (child_of(self, one)?, child_of(self, other)?);
         let parent_level = page.view().level();
-        let (left_page, right_page) = (load(self, into.number, parent_level)?, load(self, from.number, parent_level)?);
+        let scratches = [Scratch::default(), Scratch::default()];
+        let left_page = load(self, into.number, parent_level, Some(&scratches[0]))?;
+        let right_page = load(self, from.number, parent_level, Some(&scratches[1]))?;
         let merged_len = left_page.byte_len() + right_page.byte_len();
         if !(is_small(left_page) || is_small(right_page)) || merged_len > merged_bytes_max(left_page.level()) {
             return Ok(false);

@@ -6,19 +6,30 @@ use std::ops::Range;
 use corering_base::error::{Error, Result};
 use corering_format::page::{Child, PageEntry, PageRef};
 
+use crate::Scratch;
 use crate::merge::Direction;
 
 /// A consistent snapshot of a collection's pages.
 pub trait Pages {
     /// Returns `None` if the page does not exist.
     fn page(&self, number: u64) -> Result<Option<&[u8]>>;
+    /// Like [`Pages::page`]; see [`View::value_in`](super::View::value_in).
+    fn page_in<'a>(&'a self, number: u64, _scratch: &'a Scratch) -> Result<Option<&'a [u8]>> {
+        self.page(number)
+    }
     /// Builds the corruption error for this collection.
     fn damaged(&self, what: String) -> Error;
 }
 
-/// Loads a child of a page at `parent_level`.
-pub(super) fn load<'a>(pages: &'a dyn Pages, number: u64, parent_level: u8) -> Result<PageRef<'a>> {
-    let page = pages.page(number)?.and_then(PageRef::open).filter(|page| page.is_child_of(parent_level));
+/// Loads a child of a page at `parent_level`. Without a scratch, it stays in memory while `pages` lives.
+pub(super) fn load<'a>(
+    pages: &'a dyn Pages,
+    number: u64,
+    parent_level: u8,
+    scratch: Option<&'a Scratch>,
+) -> Result<PageRef<'a>> {
+    let page = scratch.map_or_else(|| pages.page(number), |scratch| pages.page_in(number, scratch))?;
+    let page = page.and_then(PageRef::open).filter(|page| page.is_child_of(parent_level));
     page.ok_or_else(|| missing_page_error(pages, number))
 }
 
@@ -78,45 +89,100 @@ impl<'a> Tree<'a> {
         self.root.level() == 0
     }
 
-    /// The value of a key.
-    pub fn get(&self, key: &[u8]) -> Result<Option<&'a [u8]>> {
-        let mut page = self.root;
-        while page.level() > 0 {
-            let Some((_, entry)) = child_for_key(page, key) else { return Ok(None) };
-            page = load(self.pages, child_of(self.pages, entry)?.number, page.level())?;
+    /// Descends to a leaf. `choose` picks the child of each inner page, or ends the descent.
+    #[inline(always)]
+    fn leaf<'s>(
+        &self,
+        scratch: Option<&'s Scratch>,
+        mut choose: impl FnMut(PageRef<'_>) -> Result<Option<u64>>,
+    ) -> Result<Option<PageRef<'s>>>
+    where
+        'a: 's,
+    {
+        let mut level = self.root.level();
+        if level == 0 {
+            return Ok(Some(self.root));
         }
-        Ok(page.seek(key).1.filter(|entry| entry.key == key).map(|entry| entry.value))
+        let mut child = choose(self.root)?;
+        while level > 1
+            && let Some(number) = child
+        {
+            child = choose(load(self.pages, number, level, Some(&Scratch::default()))?)?;
+            level -= 1;
+        }
+        child.map(|number| load(self.pages, number, 1, scratch)).transpose()
+    }
+
+    /// The value of a key. Its page stays in memory until the operation ends.
+    pub fn get(&self, key: &[u8]) -> Result<Option<&'a [u8]>> {
+        self.find(key, None)
+    }
+
+    /// Like [`Tree::get`], for an operation that reads many entries: the page stays only while `scratch` lives.
+    pub fn get_in<'s>(&self, key: &[u8], scratch: &'s Scratch) -> Result<Option<&'s [u8]>>
+    where
+        'a: 's,
+    {
+        self.find(key, Some(scratch))
+    }
+
+    pub fn contains(&self, key: &[u8]) -> Result<bool> {
+        Ok(self.get_in(key, &Scratch::default())?.is_some())
+    }
+
+    fn find<'s>(&self, key: &[u8], scratch: Option<&'s Scratch>) -> Result<Option<&'s [u8]>>
+    where
+        'a: 's,
+    {
+        let leaf = self.leaf(scratch, |page| {
+            child_for_key(page, key).map(|(_, entry)| Ok(child_of(self.pages, entry)?.number)).transpose()
+        })?;
+        Ok(leaf.and_then(|leaf| leaf.seek(key).1).filter(|entry| entry.key == key).map(|entry| entry.value))
     }
 
     /// The number of keys before this one, and whether it exists.
     pub fn rank(&self, key: &[u8]) -> Result<(u64, bool)> {
-        let (mut page, mut before) = (self.root, 0);
-        while page.level() > 0 {
-            let Some((index, entry)) = child_for_key(page, key) else { return Ok((before, false)) };
+        let (scratch, mut before) = (Scratch::default(), 0);
+        let leaf = self.leaf(Some(&scratch), |page| {
+            let Some((index, entry)) = child_for_key(page, key) else { return Ok(None) };
             for entry in page.entries().take(index) {
                 before += child_of(self.pages, entry)?.entries;
             }
-            page = load(self.pages, child_of(self.pages, entry)?.number, page.level())?;
-        }
-        let (in_page, next) = page.seek(key);
+            Ok(Some(child_of(self.pages, entry)?.number))
+        })?;
+        let (in_page, next) = leaf.map_or((0, None), |leaf| leaf.seek(key));
         Ok((before + in_page as u64, next.is_some_and(|entry| entry.key == key)))
     }
 
     /// The entry with this rank (the number of entries before it).
     pub fn at(&self, rank: u64) -> Result<Option<(&'a [u8], &'a [u8])>> {
-        let (mut page, mut left) = (self.root, rank);
-        'levels: while page.level() > 0 {
+        self.find_rank(rank, None)
+    }
+
+    /// Like [`Tree::at`]; see [`Tree::get_in`].
+    pub fn at_in<'s>(&self, rank: u64, scratch: &'s Scratch) -> Result<Option<(&'s [u8], &'s [u8])>>
+    where
+        'a: 's,
+    {
+        self.find_rank(rank, Some(scratch))
+    }
+
+    fn find_rank<'s>(&self, mut rank: u64, scratch: Option<&'s Scratch>) -> Result<Option<(&'s [u8], &'s [u8])>>
+    where
+        'a: 's,
+    {
+        let leaf = self.leaf(scratch, |page| {
             for entry in page.entries() {
                 let child = child_of(self.pages, entry)?;
-                if left < child.entries {
-                    page = load(self.pages, child.number, page.level())?;
-                    continue 'levels;
+                if rank < child.entries {
+                    return Ok(Some(child.number));
                 }
-                left -= child.entries;
+                rank -= child.entries;
             }
-            return Ok(None);
-        }
-        Ok(usize::try_from(left).ok().and_then(|left| page.entries().nth(left)).map(|entry| (entry.key, entry.value)))
+            Ok(None)
+        })?;
+        let entry = leaf.and_then(|leaf| leaf.entries().nth(usize::try_from(rank).ok()?));
+        Ok(entry.map(|entry| (entry.key, entry.value)))
     }
 
     /// Calls `f` for the entries with these ranks until it returns false.
@@ -128,7 +194,7 @@ impl<'a> Tree<'a> {
         Ok(())
     }
 
-    fn walk_page(&self, page: PageRef<'a>, ranks: Range<u64>, direction: Direction, f: Visit<'_>) -> Result<bool> {
+    fn walk_page(&self, page: PageRef<'_>, ranks: Range<u64>, direction: Direction, f: Visit<'_>) -> Result<bool> {
         if page.level() == 0 {
             let entries = page.entries().skip(ranks.start as usize).take((ranks.end - ranks.start) as usize);
             return Ok(match direction {
@@ -152,7 +218,8 @@ impl<'a> Tree<'a> {
             children.reverse();
         }
         for (number, ranks) in children {
-            if !self.walk_page(load(self.pages, number, page.level())?, ranks, direction, f)? {
+            let scratch = Scratch::default();
+            if !self.walk_page(load(self.pages, number, page.level(), Some(&scratch))?, ranks, direction, f)? {
                 return Ok(false);
             }
         }

@@ -19,6 +19,7 @@ use super::change::PathStep;
 use super::edit::{PAGE_BYTES, page_bytes};
 use super::lookahead::{Lookahead, walk_cached};
 use super::tree::{Pages, load, missing_page_error};
+use crate::Scratch;
 use crate::merge::Direction;
 
 /// A larger page has a large entry and is reread each time instead of being cached.
@@ -276,7 +277,8 @@ impl PageCache {
         let slot = match self.slots.entry(number) {
             Entry::Occupied(slot) => slot.into_mut(),
             Entry::Vacant(slot) => {
-                let page = load(stored, number, parent_level)?;
+                let scratch = Scratch::default();
+                let page = load(stored, number, parent_level, Some(&scratch))?;
                 if page.byte_len() > CACHED_PAGE_BYTES_MAX {
                     self.large.push(number);
                 } else if page.level() == 0 {

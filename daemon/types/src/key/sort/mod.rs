@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use corering_acl as acl;
 use corering_acl::KeyPermission;
-use corering_engine::{Direction, Keyspace, Tx};
+use corering_engine::{Direction, Keyspace, Scratch, Tx};
 use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
@@ -226,7 +226,9 @@ fn lookup_key(
     let found = KeyView::new(tx, keyspace, &key)?;
     match field {
         Some(_) if found.has_other_type(HASH) => Ok(None),
-        Some(field) => found.with_fields([&field[..]], |hash| Ok(hash.tree(0)?.get(field)?.map(<[u8]>::to_vec))),
+        Some(field) => found.with_fields([&field[..]], |hash| {
+            Ok(hash.tree(0)?.get_in(field, &Scratch::default())?.map(<[u8]>::to_vec))
+        }),
         None if found.collection_type().is_some() => Ok(None),
         None => found.with_full_value(|value| value.map(|value| value.bytes.to_vec())),
     }

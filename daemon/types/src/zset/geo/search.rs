@@ -228,6 +228,10 @@ impl Search {
                     if let Some(distance) = area.distance(point) {
                         hits.push(GeoMatch { member: member.to_vec(), score, point, distance: distance / self.unit });
                     }
+                    // Without ANY, all of the area is searched, but only the best members are kept.
+                    if self.count.is_some_and(|count| hits.len() / 2 > count) {
+                        self.keep_first(&mut hits);
+                    }
                     hits.len() < limit
                 })?;
                 if hits.len() >= limit {
@@ -236,13 +240,17 @@ impl Search {
             }
             Ok(())
         })?;
+        self.keep_first(&mut hits);
+        Ok(hits)
+    }
+
+    fn keep_first(&self, hits: &mut Vec<GeoMatch>) {
         match self.order {
             Some(Order::Nearest) => hits.sort_by(|a, b| a.distance.total_cmp(&b.distance)),
             Some(Order::Farthest) => hits.sort_by(|a, b| b.distance.total_cmp(&a.distance)),
             None => {}
         }
         hits.truncate(self.count.unwrap_or(usize::MAX));
-        Ok(hits)
     }
 
     fn reply(&self, hits: &[GeoMatch], reply: &mut Reply<'_>) {
