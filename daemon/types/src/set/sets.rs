@@ -293,30 +293,36 @@ impl SetOp {
         }
     }
 
-    /// Computes the result. An intersection or difference stops after `max_count` members.
-    fn members(
+    fn members(self, tx: &Tx<'_>, keyspace: Keyspace, keys: &[Vec<u8>]) -> Result<BTreeSet<Vec<u8>>, CommandError> {
+        let mut members = BTreeSet::new();
+        self.for_each_member(tx, keyspace, keys, |member| {
+            members.insert(member.to_vec());
+            true
+        })?;
+        Ok(members)
+    }
+
+    /// Passes the members of the result to `f` until it returns false. A union repeats members, and goes on
+    /// with its next set.
+    fn for_each_member(
         self,
         tx: &Tx<'_>,
         keyspace: Keyspace,
         keys: &[Vec<u8>],
-        max_count: u64,
-    ) -> Result<BTreeSet<Vec<u8>>, CommandError> {
+        mut f: impl FnMut(&[u8]) -> bool,
+    ) -> Result<(), CommandError> {
         let mut sets = keys.iter().map(|key| KeyView::new(tx, keyspace, key)).collect::<Result<Vec<_>, _>>()?;
         if sets.iter().any(|set| set.has_other_type(SET)) {
             return Err(CommandError::WRONG_TYPE);
         }
-        let mut members = BTreeSet::new();
         if self == SetOp::Union {
             for set in sets {
                 set.with_collection(SET, |set| {
                     let set = set.tree(0)?;
-                    Ok(set.walk(0..set.len(), Direction::Forward, |member, _| {
-                        members.insert(member.to_vec());
-                        true
-                    })?)
+                    Ok(set.walk(0..set.len(), Direction::Forward, |member, _| f(member))?)
                 })?;
             }
-            return Ok(members);
+            return Ok(());
         }
         if self == SetOp::Inter {
             // Iterate over the smallest set, to minimize lookups in the others.
@@ -327,7 +333,7 @@ impl SetOp {
             let smallest = (0..lens.len()).min_by_key(|at| lens[*at]).unwrap_or(0);
             sets.swap(0, smallest);
         }
-        let Some((first, others)) = sets.split_first() else { return Ok(members) };
+        let Some((first, others)) = sets.split_first() else { return Ok(()) };
         let must_contain = self == SetOp::Inter;
         let mut failed = None;
         first.with_collection(SET, |set| {
@@ -345,12 +351,11 @@ impl SetOp {
                         }
                     }
                 }
-                members.insert(member.to_vec());
-                (members.len() as u64) < max_count
+                f(member)
             })?;
             Ok(())
         })?;
-        failed.map_or(Ok(members), Err)
+        failed.map_or(Ok(()), Err)
     }
 
     fn reply<'a>(self, ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
@@ -358,7 +363,7 @@ impl SetOp {
         let owned_keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
         let (keyspace, form, limits) = (ctx.keyspace(), ctx.form(), ctx.reply_limits());
         Work::atomic(keys, 0, move |tx| {
-            lift_engine_error(self.members(tx, keyspace, &owned_keys, u64::MAX).map(|members| {
+            lift_engine_error(self.members(tx, keyspace, &owned_keys).map(|members| {
                 let response = limits.respond(form, |reply| {
                     reply_members(members.iter(), reply);
                     Ok(())
@@ -374,7 +379,7 @@ impl SetOp {
         let (keyspace, notifies) = (ctx.keyspace(), ctx.notifies());
         Work::atomic(keys, 0, move |tx| {
             let mut run = || {
-                let members = self.members(tx, keyspace, &owned_keys[1..], u64::MAX)?;
+                let members = self.members(tx, keyspace, &owned_keys[1..])?;
                 let mut cell = KeyCell::new(tx, keyspace, &owned_keys[0], notifies);
                 cell.replace(SET, self.store_event(), |set| {
                     members.iter().try_for_each(|member| set.put(0, member, &[]).map(drop))
@@ -419,7 +424,11 @@ fn sintercard<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> 
     let owned_keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
     let keyspace = ctx.keyspace();
     Work::atomic(keys, 0, move |tx| {
-        let members = SetOp::Inter.members(tx, keyspace, &owned_keys, max_count);
-        lift_engine_error(members.map(|members| (Response::Integer(members.len() as i64), Vec::new())))
+        let mut count = 0;
+        let counted = SetOp::Inter.for_each_member(tx, keyspace, &owned_keys, |_| {
+            count += 1;
+            count < max_count
+        });
+        lift_engine_error(counted.map(|()| (Response::Integer(count as i64), Vec::new())))
     })
 }

@@ -5,13 +5,15 @@
 //! is.
 
 use corering_engine::{Direction, Error, Scratch, Tree};
-use corering_exec::errors::CommandError;
+use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::key_view::{CollectionType, KeyView, SET, SORTED_SET};
 
 use super::sorted_sets::ScoredMembers;
 
 /// One point lookup costs about as much as scanning this many members.
 const LOOKUP_COST: u64 = 32;
+/// The memory of one chunk of members.
+const CHUNK_BYTES: usize = 4 << 20;
 
 pub struct Operand<'a> {
     found: KeyView<'a>,
@@ -36,14 +38,32 @@ impl<'a> Operand<'a> {
 
     /// Returns all members with their scores, ordered by member.
     pub fn members(&self) -> Result<ScoredMembers, CommandError> {
-        let mut all = ScoredMembers::new();
+        self.members_from(0, usize::MAX)
+    }
+
+    /// Passes the members to `f` in order, a few megabytes at a time, until it returns false.
+    pub fn for_each_chunk(&self, mut f: impl FnMut(ScoredMembers) -> Result<bool, CommandError>) -> CommandResult {
+        let mut rank = 0;
+        while rank < self.len {
+            let chunk = self.members_from(rank, CHUNK_BYTES)?;
+            rank += chunk.len().max(1) as u64;
+            if !f(chunk)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn members_from(&self, rank: u64, bytes_max: usize) -> Result<ScoredMembers, CommandError> {
+        let (mut members, mut bytes) = (ScoredMembers::new(), 0);
         self.with_tree(|tree| {
-            tree.walk(0..self.len, Direction::Forward, |member, score| {
-                all.push((member.to_vec(), score_of(score)));
-                true
+            tree.walk(rank..self.len, Direction::Forward, |member, score| {
+                members.push((member.to_vec(), score_of(score)));
+                bytes += member.len() + size_of::<(Vec<u8>, f64)>();
+                bytes < bytes_max
             })
         })?;
-        Ok(all)
+        Ok(members)
     }
 
     /// Keeps the `members` for which `keeps` returns true, given their score and their score in
@@ -61,11 +81,13 @@ impl<'a> Operand<'a> {
 
 /// Returns the score of each member in `tree`. Trailing members that have no score may be omitted.
 fn scores_in(tree: Tree<'_>, members: &ScoredMembers) -> Result<Vec<Option<f64>>, Error> {
-    if members.len() as u64 * LOOKUP_COST < tree.len() {
+    let Some(((first, _), (last, _))) = members.first().zip(members.last()) else { return Ok(Vec::new()) };
+    let ranks = tree.rank(first)?.0..tree.rank(last)?.0 + 1;
+    if members.len() as u64 * LOOKUP_COST < ranks.end - ranks.start {
         return members.iter().map(|(member, _)| Ok(tree.get_in(member, &Scratch::default())?.map(score_of))).collect();
     }
     let mut scores = Vec::with_capacity(members.len());
-    tree.walk(0..tree.len(), Direction::Forward, |current, score| {
+    tree.walk(ranks, Direction::Forward, |current, score| {
         while let Some((member, _)) = members.get(scores.len()).filter(|(member, _)| member[..] <= *current) {
             scores.push((member == current).then(|| score_of(score)));
         }

@@ -4,7 +4,7 @@
 use corering_engine::{Keyspace, Tx};
 use corering_exec::cell::Response;
 use corering_exec::context::CommandContext;
-use corering_exec::errors::CommandError;
+use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::key_view::KeyView;
 use corering_exec::operation::lift_engine_error;
 use corering_exec::work::{Work, WorkResult};
@@ -156,13 +156,21 @@ impl Combination {
 
     /// Computes the result, ordered by member.
     fn members(&self, tx: &Tx<'_>, keyspace: Keyspace) -> Result<ScoredMembers, CommandError> {
-        let operands = self.keys.iter().map(|key| Operand::new(KeyView::new(tx, keyspace, key)?));
-        let operands = operands.collect::<Result<Vec<_>, _>>()?;
+        let (operands, mut all) = (self.operands(tx, keyspace)?, ScoredMembers::new());
+        let keep = |chunk| {
+            all.extend::<ScoredMembers>(chunk);
+            true
+        };
         match self.op {
-            SetOp::Union => self.union(&operands),
-            SetOp::Inter => self.intersection(&operands),
-            SetOp::Diff => difference(&operands),
+            SetOp::Union => return self.union(&operands),
+            SetOp::Inter => self.intersection(&operands, keep)?,
+            SetOp::Diff => difference(&operands, keep)?,
         }
+        Ok(all)
+    }
+
+    fn operands<'a>(&'a self, tx: &'a Tx<'_>, keyspace: Keyspace) -> Result<Vec<Operand<'a>>, CommandError> {
+        self.keys.iter().map(|key| Operand::new(KeyView::new(tx, keyspace, key)?)).collect()
     }
 
     /// Returns the sets with their weights, smallest first. This is Redis's order; rounding and
@@ -195,17 +203,20 @@ impl Combination {
         Ok(all)
     }
 
-    fn intersection(&self, operands: &[Operand<'_>]) -> Result<ScoredMembers, CommandError> {
-        let Some(smallest) = operands.iter().min_by_key(|operand| operand.len) else { return Ok(ScoredMembers::new()) };
-        let mut all = smallest.members()?;
-        for (nth, (operand, weight)) in self.by_size(operands).into_iter().enumerate() {
-            operand.retain(&mut all, |sum, score| {
-                let Some(score) = score.map(|score| self.aggregate.weighted(score, weight)) else { return false };
-                *sum = if nth == 0 { nan_to_zero(score) } else { self.aggregate.combine(*sum, score) };
-                true
-            })?;
-        }
-        Ok(all)
+    /// Passes the result to `take` in chunks, until that returns false.
+    fn intersection(&self, operands: &[Operand<'_>], mut take: impl FnMut(ScoredMembers) -> bool) -> CommandResult {
+        let by_size = self.by_size(operands);
+        let Some((smallest, _)) = by_size.first() else { return Ok(()) };
+        smallest.for_each_chunk(|mut chunk| {
+            for (nth, (operand, weight)) in by_size.iter().enumerate() {
+                operand.retain(&mut chunk, |sum, score| {
+                    let Some(score) = score.map(|score| self.aggregate.weighted(score, *weight)) else { return false };
+                    *sum = if nth == 0 { nan_to_zero(score) } else { self.aggregate.combine(*sum, score) };
+                    true
+                })?;
+            }
+            Ok(take(chunk))
+        })
     }
 
     /// Returns the key arguments that follow `numkeys`.
@@ -240,23 +251,25 @@ impl Combination {
     }
 }
 
-fn difference(operands: &[Operand<'_>]) -> Result<ScoredMembers, CommandError> {
-    let Some((first, others)) = operands.split_first() else { return Ok(ScoredMembers::new()) };
-    let mut all = first.members()?;
-    // Removing the members of many small sets in one batch is cheaper than one set at a time.
-    let mut excluded = ScoredMembers::new();
-    for other in others {
-        if other.len < all.len() as u64 {
-            excluded.extend(other.members()?);
-        } else {
-            other.retain(&mut all, |_, score| score.is_none())?;
+/// Passes the result to `take` in chunks, until that returns false.
+fn difference(operands: &[Operand<'_>], mut take: impl FnMut(ScoredMembers) -> bool) -> CommandResult {
+    let Some((first, others)) = operands.split_first() else { return Ok(()) };
+    first.for_each_chunk(|mut chunk| {
+        // Removing the members of many small sets in one batch is cheaper than one set at a time.
+        let mut excluded = ScoredMembers::new();
+        for other in others {
+            if other.len < chunk.len() as u64 {
+                excluded.extend(other.members()?);
+            } else {
+                other.retain(&mut chunk, |_, score| score.is_none())?;
+            }
+            if excluded.len() > chunk.len() {
+                remove_all(&mut chunk, &mut excluded);
+            }
         }
-        if excluded.len() > all.len() {
-            remove_all(&mut all, &mut excluded);
-        }
-    }
-    remove_all(&mut all, &mut excluded);
-    Ok(all)
+        remove_all(&mut chunk, &mut excluded);
+        Ok(take(chunk))
+    })
 }
 
 /// Removes the members of `excluded` from `all`, and clears `excluded`.
@@ -306,9 +319,13 @@ fn zintercard<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> 
     let combination = Combination::parse(SetOp::Inter, "zintercard", owned_request.request(), true)?;
     let (keyspace, keys) = (ctx.keyspace(), combination.key_args(args));
     Work::atomic(keys, 0, move |tx| {
-        let members = combination.members(tx, keyspace);
-        lift_engine_error(
-            members.map(|members| (Response::Integer((members.len() as u64).min(max_count) as i64), Vec::new())),
-        )
+        let mut count = 0;
+        let counted = combination.operands(tx, keyspace).and_then(|operands| {
+            combination.intersection(&operands, |chunk| {
+                count += chunk.len() as u64;
+                count < max_count
+            })
+        });
+        lift_engine_error(counted.map(|()| (Response::Integer(count.min(max_count) as i64), Vec::new())))
     })
 }
