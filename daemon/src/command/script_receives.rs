@@ -5,6 +5,8 @@
 //!
 //! Guards: they commit only if they return the same messages, so no other message loses an attempt.
 
+use std::cell::Cell;
+
 use corering_exec::attempt::{AttemptResult, ScriptAttempt};
 use corering_exec::errors::CommandError;
 use corering_resp::{OwnedRequest, Request, Value};
@@ -13,20 +15,26 @@ use super::script::{self, Body};
 use super::script_scheduler::ScriptScheduler;
 use crate::connection::session::Session;
 
+const OTHER_MESSAGES: CommandError = CommandError::fixed("ERR other messages");
+
 /// The receives and claims of one attempt, each with the ids that it returned.
 #[derive(Default)]
-pub struct Receives(Vec<(OwnedRequest, Vec<Value>)>);
+pub struct Receives {
+    calls: Vec<(OwnedRequest, Vec<Value>)>,
+    /// How many of the calls returned the same ids when they were last repeated.
+    matched: Cell<usize>,
+}
 
 impl Receives {
     #[inline]
     pub fn record(&mut self, request: Request<'_>, reply: &Value) {
         if let Some(ids) = received_ids(request, reply).filter(|ids| !ids.is_empty()) {
-            self.0.push((OwnedRequest::new(request), ids));
+            self.calls.push((OwnedRequest::new(request), ids));
         }
     }
 
     pub fn clear(&mut self) {
-        self.0.clear();
+        self.calls.clear();
     }
 
     pub(super) async fn repeat(
@@ -35,11 +43,12 @@ impl Receives {
         attempt: &mut ScriptAttempt,
         scheduler: &mut ScriptScheduler,
     ) -> AttemptResult<Vec<u8>> {
-        for (request, ids) in &self.0 {
+        for (at, (request, ids)) in self.calls.iter().enumerate() {
+            self.matched.set(at);
             let request = request.request();
             match script::call_command(session, attempt, scheduler, request, false, &mut false).await {
                 Ok(AttemptResult::Done(reply)) if received_ids(request, &reply).as_ref() == Some(ids) => {}
-                Ok(AttemptResult::Done(_)) => return AttemptResult::Failed(CommandError::fixed("ERR other messages")),
+                Ok(AttemptResult::Done(_)) => return AttemptResult::Failed(OTHER_MESSAGES),
                 Ok(ended) => return ended.map(|_| Vec::new()),
                 Err(error) => return AttemptResult::Failed(error),
             }
@@ -51,15 +60,19 @@ impl Receives {
 /// Call it when the last attempt of a script or `EXEC` has failed.
 #[cold]
 pub async fn count_attempts(session: &mut Session, mut failed: ScriptScheduler) {
-    let receives = std::mem::take(&mut failed.receives);
+    let mut receives = std::mem::take(&mut failed.receives);
     drop(failed);
-    if receives.0.is_empty() {
-        return;
-    }
     // The command has still had no effect of its own, so it may be sent again after a failover.
-    let (receipt, mut scheduler) = (session.executor.ctx.receipt.take(), ScriptScheduler::start(session));
-    // If this fails, the script's next failure counts.
-    let _ = script::commit(session, &mut scheduler, Body::Receives(&receives)).await;
+    let receipt = session.executor.ctx.receipt.take();
+    while !receives.calls.is_empty() {
+        let mut scheduler = ScriptScheduler::start(session);
+        // After any other error, the script's next failure counts.
+        if script::commit(session, &mut scheduler, Body::Receives(&receives)).await != Err(OTHER_MESSAGES) {
+            break;
+        }
+        // The script may have made the later messages available itself, as by an acknowledgement.
+        receives.calls.truncate(receives.matched.get());
+    }
     session.executor.ctx.receipt = receipt;
 }
 

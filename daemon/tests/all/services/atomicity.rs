@@ -71,6 +71,12 @@ fn a_failed_script_counts_the_attempt_of_what_it_received_and_writes_nothing_els
         assert!(run(client, &claim).contains("failed"));
         check(client, &format!("SAGA.CLAIM s{way} => []"));
     }
+    // The second message of an ordering key is available only within the script, so the first counts.
+    check(client, "MQ.SEND ordered a ORDER k => *\nMQ.SEND ordered b ORDER k => *");
+    let source = "redis.call('MQ.ACK', 'ordered', redis.call('MQ.RECEIVE', 'ordered')[1][1]) \
+                  redis.call('MQ.RECEIVE', 'ordered') error('failed')";
+    assert!(alone(client, source).contains("failed"));
+    check(client, "MQ.RECEIVE ordered => []");
     // The script's own message was never sent.
     let source = "redis.call('MQ.SEND', 'own', 'x') redis.call('MQ.RECEIVE', 'own') error('failed')";
     assert!(alone(client, source).contains("failed"));
