@@ -32,6 +32,27 @@ def test_later_operations_do_not_overtake_a_batch_over_shards(tmp_path: Path, is
     asyncio.run(main())
 
 
+def test_later_operations_do_not_overtake_a_commit(tmp_path: Path) -> None:
+    """Only on a directory: over a connection, another thread submits the commit at an unknown time."""
+
+    async def commit(db: aio.AsyncDatabase, key: bytes, is_committing: asyncio.Event) -> None:
+        async with db.transaction() as tx:
+            tx.put(key, LARGE)
+            is_committing.set()
+
+    async def main() -> None:
+        async with aio.open(tmp_path / "db", shards=2, memory_bytes=8 << 20) as db:
+            for key in (b"%d" % number for number in range(100)):
+                is_committing = asyncio.Event()
+                fillers = [asyncio.ensure_future(db.put(b"filler%d" % number, LARGE * 4)) for number in range(10)]
+                committed = asyncio.ensure_future(commit(db, key, is_committing))
+                await is_committing.wait()
+                await asyncio.gather(db.put(key, b"later"), committed, *fillers)
+                assert await db.get(key) == b"later"
+
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize("is_sequential", [False, True])
 def test_a_blocking_write_follows_the_queued_operations_of_its_thread(tmp_path: Path, is_sequential: bool) -> None:
     async def main() -> None:

@@ -87,7 +87,7 @@ impl Session {
                     TxOp::Prepare { name } => tx().prepare_for(name, Some(header.receipt())),
                     _ => tx().commit_for(Some(header.receipt())),
                 };
-                encoded(Committed { version: committed.await?, results: results.get().to_vec() })
+                encoded(Committed { version: self.in_order(committed).await?, results: results.get().to_vec() })
             }
         }
     }

@@ -297,7 +297,7 @@ impl Client {
             Err(error) => return Pending::ready(Err(error)),
         };
         let shards: Vec<ShardId> = shards.into_iter().collect();
-        let (completer, result) = self.cross_shard_pending(&shards, &guards);
+        let (completer, mut result) = self.cross_shard_pending(&shards, &guards);
         let releases_locks_of = Some(validation.status.number);
         let transactions = Arc::clone(&self.shared.transactions);
         let program = Box::new(CommitProgram {
@@ -311,7 +311,8 @@ impl Client {
             first_phase,
         });
         let level = self.level_of(options.durability);
-        self.try_execute(CrossShardOp { key_shards: shards, guards, program, level, reads, releases_locks_of });
+        result.will_retry =
+            !self.try_execute(CrossShardOp { key_shards: shards, guards, program, level, reads, releases_locks_of });
         result
     }
 
