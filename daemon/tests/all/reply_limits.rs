@@ -127,12 +127,14 @@ fn a_reply_that_can_be_continued_ends_early() {
 
     let reader = &mut server.client();
     reader.ok("XGROUP CREATE {t}stream group 0");
-    let mut read = |command| values_in(&reader.cmd(command));
-    let pages = [(); 5].map(|()| read("XREADGROUP GROUP group one STREAMS {t}stream >"));
-    assert_eq!(pages, [11, 11, 11, 7, 0]);
-    assert_eq!(read("XREADGROUP GROUP group one STREAMS {t}stream 0"), 11);
-    assert_eq!(read("XREADGROUP GROUP group one STREAMS {t}stream {t}stream 0 0"), 12);
-    assert_eq!(read("XREADGROUP GROUP group one CLAIM 0 STREAMS {t}stream >"), 11);
+    let mut read = |rest: &str| reader.cmd(&format!("XREADGROUP GROUP group one {rest}"));
+    assert_refused(&read("STREAMS {t}stream >"), "XREADGROUP");
+    // Only a later stream ends early.
+    assert_eq!(values_in(&read("COUNT 10 STREAMS {t}stream {t}stream > >")), 11);
+    assert_eq!([(); 4].map(|()| values_in(&read("COUNT 10 STREAMS {t}stream >"))), [10, 10, 9, 0]);
+    assert_eq!(values_in(&read("COUNT 11 STREAMS {t}stream {t}stream 0 0")), 12);
+    assert_refused(&read("STREAMS {t}stream 0"), "XREADGROUP of pending entries");
+    assert_refused(&read("CLAIM 0 STREAMS {t}stream >"), "XREADGROUP with CLAIM");
     assert_refused(&reader.cmd(&expand("XCLAIM {t}stream group two 0 | #-0")), "XCLAIM");
     assert_eq!(reader.cmd("XPENDING {t}stream group - + 100 one").as_array().unwrap().len(), ELEMENTS);
     follow_cursor("XAUTOCLAIM {t}stream group two 0 @");

@@ -107,13 +107,14 @@ fn xreadgroup<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> 
             after_id.clone()?;
         }
         let (mut streams, mut notifications) = (Vec::new(), Vec::new());
-        // Earlier streams have changed by the time that the reply is too long, so it ends early.
         let budget = &mut limits.budget();
         for (key, after_id) in targets {
             let mut cell = KeyCell::new(tx, keyspace, key, services.notifies());
+            // Once a stream has delivered entries, the command can no longer fail, and ends early instead.
+            let may_fail = streams.is_empty();
             let entries = match after_id.clone()? {
-                None => reader.new_entries(&mut cell, ready_key.is_some(), budget)?,
-                Some(after_id) => Some(reader.redeliver_pending(&mut cell, after_id, budget)?),
+                None => reader.new_entries(&mut cell, ready_key.is_some(), budget, may_fail)?,
+                Some(after_id) => Some(reader.redeliver_pending(&mut cell, after_id, budget, may_fail)?),
             };
             streams.extend(entries.map(|entries| (key.clone(), entries)));
             notifications.extend(cell.into_notification());
@@ -159,13 +160,15 @@ impl GroupReader {
         cell: &mut KeyCell<'_, '_>,
         is_blocked: bool,
         budget: &mut ReplyBudget,
+        may_fail: bool,
     ) -> Result<Option<Vec<u8>>, CommandError> {
         let now_ms = cell.now_ms();
         let mut entries = Vec::new();
         let ((claimed, new), _) = cell.edit_without_event(STREAM, |stream| {
             let mut reply = Reply::new(&mut entries, self.form);
             let claimed = self.claim_idle(stream, now_ms, &mut reply, budget)?;
-            Ok((claimed, self.deliver_new(stream, self.count - claimed, now_ms, &mut reply, budget)?))
+            let new = self.deliver_new(stream, self.count - claimed, now_ms, &mut reply, budget)?;
+            if may_fail { budget.check_complete() } else { Ok(()) }.map(|()| (claimed, new))
         })?;
         if claimed + new > 0 || !is_blocked {
             record_consumer_attempt(cell, &self.group, &self.consumer, claimed > 0 || new > 0 && !self.no_ack)?;
@@ -265,6 +268,7 @@ impl GroupReader {
         cell: &mut KeyCell<'_, '_>,
         after_id: StreamId,
         budget: &mut ReplyBudget,
+        may_fail: bool,
     ) -> Result<Vec<u8>, CommandError> {
         let now_ms = cell.now_ms();
         let mut own_pending = Vec::new();
@@ -293,7 +297,7 @@ impl GroupReader {
                     redelivered.save(stream, &self.group)?;
                 }
             }
-            Ok(())
+            if may_fail { budget.check_complete() } else { Ok(()) }
         })?;
         let mut bytes = Vec::new();
         let mut reply = Reply::new(&mut bytes, self.form);
