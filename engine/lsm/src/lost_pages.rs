@@ -10,7 +10,7 @@ use std::sync::Arc;
 use corering_base::error::Result;
 use corering_base::ids::{Keyspace, Kind};
 use corering_format::block::{EntryRef, Op};
-use corering_format::page::{PAGES, generation_of, page_key};
+use corering_format::page::{Generation, PAGES, generation_of, page_key};
 use corering_runtime::Executor;
 
 use super::file::Table;
@@ -38,8 +38,11 @@ impl GapRuns {
             }
             // Returns whether to yield.
             let mut visit = |entry: &EntryRef<'_>| {
-                if let Some([first, last]) = page_range(entry) {
-                    let is_used = |(gap, _): &mut (Gap, Arc<Table>)| first <= gap.upper.1 && last >= gap.lower.1;
+                if let Some((generation, [first, last])) = page_range(entry) {
+                    // A collection that was created later, even under the same key, has lost nothing.
+                    let is_used = |(gap, _): &mut (Gap, Arc<Table>)| {
+                        generation.after <= gap.newest && first <= gap.upper.1 && last >= gap.lower.1
+                    };
                     open.extend(unused.extract_if(.., is_used).map(|(_, table)| table));
                 }
                 read += 1;
@@ -76,9 +79,9 @@ impl GapRuns {
     }
 }
 
-/// The first and last key that a page of the entry can have, if it is a collection or a long string.
-fn page_range(entry: &EntryRef<'_>) -> Option<[Vec<u8>; 2]> {
+/// For a collection or a long string: its generation, and the first and last key that its pages can have.
+fn page_range(entry: &EntryRef<'_>) -> Option<(Generation, [Vec<u8>; 2])> {
     let Op::Put { kind, value, .. } = entry.op else { return None };
     let generation = generation_of(value).filter(|_| kind >= Kind::FIRST_COLLECTION)?;
-    Some([0, u64::MAX].map(|number| page_key(entry.keyspace, entry.key, generation, number)))
+    Some((generation, [0, u64::MAX].map(|number| page_key(entry.keyspace, entry.key, generation, number))))
 }
