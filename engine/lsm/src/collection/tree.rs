@@ -14,6 +14,7 @@ pub trait Pages {
     /// Returns `None` if the page does not exist.
     fn page(&self, number: u64) -> Result<Option<&[u8]>>;
     /// Like [`Pages::page`]; see [`View::value_in`](super::View::value_in).
+    #[doc(hidden)]
     fn page_in<'a>(&'a self, number: u64, _scratch: &'a Scratch) -> Result<Option<&'a [u8]>> {
         self.page(number)
     }
@@ -119,6 +120,7 @@ impl<'a> Tree<'a> {
     }
 
     /// Like [`Tree::get`], for an operation that reads many entries: the page stays only while `scratch` lives.
+    #[doc(hidden)]
     pub fn get_in<'s>(&self, key: &[u8], scratch: &'s Scratch) -> Result<Option<&'s [u8]>>
     where
         'a: 's,
@@ -160,6 +162,7 @@ impl<'a> Tree<'a> {
     }
 
     /// Like [`Tree::at`]; see [`Tree::get_in`].
+    #[doc(hidden)]
     pub fn at_in<'s>(&self, rank: u64, scratch: &'s Scratch) -> Result<Option<(&'s [u8], &'s [u8])>>
     where
         'a: 's,

@@ -16,6 +16,7 @@ pub trait View {
     fn value(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>>;
     /// Like [`View::value`], for an operation that reads many keys: the value takes memory only while
     /// `scratch` lives.
+    #[doc(hidden)]
     fn value_in<'a>(&'a self, keyspace: Keyspace, key: &[u8], _scratch: &'a Scratch) -> Result<Option<ValueRef<'a>>> {
         self.value(keyspace, key)
     }
