@@ -465,9 +465,17 @@ mod tests {
             assert_eq!(blocks(map), expected);
         };
 
-        assert_eq!(map[at(70, 1)][0], 7);
-        assert_eq!(blocks(map), [70], "a page fault loads only its own page");
-        read(at(130, 2)).unwrap();
+        // The attempt that must not wait starts the read. If that finishes before the attempt does, as when
+        // the thread is preempted, there was no miss.
+        let misses = |_| {
+            mapped.fetched.iter().for_each(|window| window.store(0, Ordering::Relaxed));
+            assert!(evict(mapped, file));
+            assert_eq!(map[at(70, 1)][0], 7);
+            assert_eq!(blocks(map), [70], "a page fault loads only its own page");
+            read(at(130, 2)).unwrap();
+            mapped.was_fetched(&at(159, 1))
+        };
+        assert!((0..1000).any(misses), "no read has read around");
         await_blocks(std::iter::once(70).chain(128..160).collect());
         assert!(mapped.try_read(at(131, 1).start, &mut [0; 100]).unwrap() && !mapped.is_short_of_memory());
 
