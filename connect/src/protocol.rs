@@ -57,6 +57,11 @@ pub(crate) use message;
 pub const CLUSTER_ID: &str = "cluster=";
 /// The same for the id of a single server's database.
 pub const DATABASE_ID: &str = "database=";
+/// The same for a random id of that server's process, for the last commit that it found at its start, and
+/// for the number after which its own commits begin.
+pub const RUN_ID: &str = "run=";
+pub const RECOVERED: &str = "recovered=";
+pub const START: &str = "start=";
 
 /// The first frame of a connection.
 pub struct Hello {

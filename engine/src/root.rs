@@ -56,10 +56,33 @@ fn commit_ts_from_clock(now_ms: u64) -> CommitTs {
     CommitTs(now_ms.min(CLOCK_MS_MAX) * COMMITS_PER_MS)
 }
 
+/// Lower commit numbers do not come from a clock. Programs use them to mean "from the beginning".
+const CLOCK_COMMITS_MIN: CommitTs = CommitTs(1 << 40);
+
+/// How an epoch's commit numbers follow the earlier ones of the database.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct EpochOrigin {
+    /// The last commit that the earlier epochs have left.
+    pub recovered: CommitTs,
+    /// The highest number that they may have issued.
+    issued: CommitTs,
+    /// The epoch's commits follow this number.
+    pub start: CommitTs,
+}
+
+impl EpochOrigin {
+    /// Whether this database has skipped the number. It then stems from another database, or from the
+    /// one of which this is an earlier copy.
+    pub fn skips(&self, number: CommitTs) -> bool {
+        self.issued.max(CLOCK_COMMITS_MIN) < number && number < self.start
+    }
+}
+
 /// The superblock of an open database.
 pub struct Root {
     /// A placeholder has no file.
     state: Mutex<(Option<MirrorFile>, Superblock)>,
+    origin: Mutex<EpochOrigin>,
     boot: u64,
     /// The longest unsynced lease that is durably recorded for this boot. Read without the lock.
     promised_ms: AtomicU64,
@@ -90,7 +113,8 @@ impl Root {
         let grace_until_ms = clock.monotonic_ms() + lost_lease_ms(&record, boot);
         let file_identity = mirror.as_ref().map_or(0, MirrorFile::identity);
         let (state, is_format_raised) = (Mutex::new((mirror, record)), AtomicBool::new(record.needs_0_2));
-        Root { state, boot, promised_ms: AtomicU64::new(0), is_format_raised, clock, file_identity, grace_until_ms }
+        let (origin, promised_ms) = Default::default();
+        Root { state, origin, boot, promised_ms, is_format_raised, clock, file_identity, grace_until_ms }
     }
 
     /// Returns whether the database is a file-by-file copy of one that was not closed.
@@ -118,6 +142,10 @@ impl Root {
         Ok(changed)
     }
 
+    pub fn origin(&self) -> EpochOrigin {
+        *self.origin.lock()
+    }
+
     /// Starts the next epoch. Returns the superblock and the commit number after which the epoch
     /// starts.
     ///
@@ -126,7 +154,24 @@ impl Root {
     /// an older copy. The logs must already hold the journal's records. New journal records carry
     /// `journal_salt`.
     pub fn begin_epoch(&self, recovered: CommitTs, journal_salt: u64) -> Result<(Superblock, CommitTs)> {
-        let start = recovered.max(self.record().reserved_commits).max(commit_ts_from_clock(self.clock.wall_ms()));
+        self.begin_epoch_from(commit_ts_from_clock(self.clock.wall_ms()), recovered, journal_salt)
+    }
+
+    /// Like [`Root::begin_epoch`], for an epoch that leaves no trace. Its versions must be ones that the
+    /// next epoch knows, so it skips no numbers.
+    pub(crate) fn begin_read_only_epoch(&self, recovered: CommitTs, salt: u64) -> Result<(Superblock, CommitTs)> {
+        self.begin_epoch_from(CommitTs::ZERO, recovered, salt)
+    }
+
+    fn begin_epoch_from(
+        &self,
+        start_min: CommitTs,
+        recovered: CommitTs,
+        journal_salt: u64,
+    ) -> Result<(Superblock, CommitTs)> {
+        let before = self.record();
+        let issued = recovered.max(before.reserved_commits);
+        let start = issued.max(start_min);
         let (latest_ms, set_backs) = self.clock.persistent_state(start);
         let record = self.change(|record| {
             (record.latest_ms, record.set_backs) = (latest_ms, set_backs);
@@ -139,6 +184,9 @@ impl Root {
                 (record.sessions_lost, record.sessions_lost_boot) = (start, self.boot);
             }
         })?;
+        // A replica does not know which numbers other replicas have issued.
+        let issued = if before.is_replica { start } else { issued };
+        *self.origin.lock() = EpochOrigin { recovered: recovered.max(before.history_after), issued, start };
         Ok((record, start))
     }
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shutil
 import signal
 import subprocess
 import threading
@@ -271,6 +272,42 @@ def test_a_watch_outlasts_a_restart_but_ends_at_another_database(server: Server)
         with pytest.raises(corering.CompactedError, match="another database"):
             watch.next(30)
         assert mirror.next(30) and list(mirror.entries) == [b"other"]
+
+
+@pytest.mark.parametrize("copy_is_closed", [False, True])
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_watch_ends_at_an_earlier_copy(server: Server, tmp_path: Path, copy_is_closed: bool, is_killed: bool) -> None:
+    def stop(is_clean: bool) -> None:
+        server.process.send_signal(signal.SIGTERM if is_clean else signal.SIGKILL)
+        server.process.wait()
+
+    server.command("SET", "kept", "")
+    stop(copy_is_closed)
+    shutil.copytree(server.path, tmp_path / "copy", ignore=shutil.ignore_patterns("control"))
+    server.start()
+    stop(not is_killed)
+    server.start()
+    with corering.connect(server.url) as db, db.watch(prefix=b"") as watch, Mirror(db, b"") as mirror:
+        db[b"lost"] = b""
+        assert watch.next(30) and mirror.next(30)
+        server.close()
+        (tmp_path / "copy").rename(server.path)
+        server.start()
+        db[b"new"] = b""
+        with pytest.raises(corering.CompactedError):
+            watch.next(30)
+        assert mirror.next(30) and sorted(mirror.entries) == [b"kept", b"new"]
+
+
+def test_a_handle_does_not_move_to_another_single_server(server: Server, tmp_path: Path) -> None:
+    with contextlib.closing(Server(tmp_path / "other")) as other, corering.connect(f"{server.url},{other.address}") as db:
+        db[b"k"] = b"v"
+        used, unused = (server, other) if server.command("DBSIZE") else (other, server)
+        used.kill()
+        with corering.deadline(1), pytest.raises(corering.DisconnectedError, match="another database"):
+            db.get(b"k")
+        used.start()
+        assert db[b"k"] == b"v" and unused.command("DBSIZE") == 0
 
 
 def test_calls_with_short_deadlines_leave_a_frozen_leader(tmp_path: Path) -> None:

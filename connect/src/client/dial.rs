@@ -193,6 +193,9 @@ impl Dialer {
                 }
             }
             if failure.status == CORERING_ERROR_DISCONNECTED || error.status == CORERING_ERROR_BUSY {
+                if strangers > 0 && !tried.is_empty() {
+                    error.message += &format!("; {failure}");
+                }
                 failure = error;
             } else {
                 failure.message += &format!("; {error}");
@@ -276,14 +279,14 @@ impl Dialer {
         // A refusal does not say whose it is. Every node greets a client that accepts a follower.
         if state.has_met_stranger && line.starts_with('-') || line.starts_with("-CLUSTERDOWN") {
             let greeting = command(&mut link, &[b"CALLS", version.as_bytes(), b"ANY"], deadline)?;
-            greeting.strip_prefix("+OK").map_or(Ok(()), |nodes| self.identity.check_server(nodes))?;
+            greeting.strip_prefix("+OK").map_or(Ok(()), |nodes| self.identity.check_server(&state.last, nodes))?;
         }
         if let Some(leader) = line.strip_prefix("-REDIRECT ") {
             left.push_front(with_port(leader).ok_or_else(Error::malformed)?);
             return Err(Error::new(CORERING_ERROR_BUSY, format!("the leader is {leader}")));
         }
         let nodes = line.strip_prefix("+OK").ok_or_else(|| refusal(&line))?;
-        self.identity.check_server(nodes)?;
+        self.identity.check_server(&state.last, nodes)?;
         let nodes: Vec<String> = nodes.split(' ').filter_map(with_port).take(ADDRESSES_MAX).collect();
         self.first_nodes.get_or_init(|| nodes.clone());
         lock(&self.nodes).clone_from(&nodes);

@@ -2,15 +2,16 @@
 //!
 //! Guards: once a handle has reached a cluster or a shared directory, it uses no other database that it
 //! finds at the same address or path.
-//! Does not: refuse a single server, whose address the program has named itself. As with a Redis client,
+//! Does not: refuse a single server at the address where the handle has last used one. As with a Redis client,
 //! that server may return with a restored or an empty database. Only the handle's watches end then.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::engine::{self, Options};
-use crate::protocol::{CLUSTER_ID, DATABASE_ID};
+use crate::engine::{self, CommitTs, Options};
+use crate::protocol::{CLUSTER_ID, DATABASE_ID, RECOVERED, RUN_ID, START};
 use crate::status::corering_status::*;
 use crate::{Error, Result};
 
@@ -19,10 +20,30 @@ use crate::{Error, Result};
 pub struct Identity {
     database: OnceLock<u64>,
     cluster: OnceLock<u64>,
-    /// The database that a single server had at the last connection. Zero if none has named it.
-    served: AtomicU64,
+    /// The fields of the last [`Served`], in reverse order. Zeros if no single server has named its database.
+    served: [AtomicU64; 4],
+    /// A hash of that server's address.
+    served_at: AtomicU64,
     /// A shared directory's path without symbolic links.
     directory: OnceLock<PathBuf>,
+}
+
+/// What a single server has said of its database.
+#[derive(Clone, Copy)]
+pub struct Served {
+    database: u64,
+    run: u64,
+    recovered: CommitTs,
+    start: CommitTs,
+}
+
+impl Served {
+    /// Whether the database lacks the history of a watch that has reached `progress` at `earlier`, and
+    /// whose last event there was `last_event`.
+    pub fn lacks_history(&self, earlier: &Served, last_event: CommitTs, progress: CommitTs) -> bool {
+        self.database != earlier.database
+            || self.run != earlier.run && (last_event > self.recovered || progress > self.start)
+    }
 }
 
 fn foreign(what: impl std::fmt::Display) -> Error {
@@ -31,14 +52,24 @@ fn foreign(what: impl std::fmt::Display) -> Error {
 }
 
 impl Identity {
-    /// Checks the words of a server's reply to `CALLS`.
-    pub fn check_server(&self, greeting: &str) -> Result<()> {
+    /// Checks the words of the reply to `CALLS` of the server at `address`.
+    pub fn check_server(&self, address: &str, greeting: &str) -> Result<()> {
         let id = |name| greeting.split(' ').find_map(|word| u64::from_str_radix(word.strip_prefix(name)?, 16).ok());
         let is_own = match (id(CLUSTER_ID), id(DATABASE_ID)) {
             (Some(id), _) => *self.cluster.get_or_init(|| id) == id,
-            (None, Some(id)) if self.cluster.get().is_none() => {
-                self.served.store(id, Ordering::Release);
-                true
+            (None, Some(database)) if self.cluster.get().is_none() => {
+                let at = BuildHasherDefault::<DefaultHasher>::new().hash_one(address);
+                let is_same = |last: Served| last.database == database || self.served_at.load(Ordering::Relaxed) == at;
+                let is_own = self.served().is_none_or(is_same);
+                if is_own {
+                    self.served_at.store(at, Ordering::Relaxed);
+                    // A reader that sees the new run also sees its numbers.
+                    for (field, value) in self.served.iter().zip([id(START), id(RECOVERED), id(RUN_ID), Some(database)])
+                    {
+                        field.store(value.unwrap_or(u64::MAX), Ordering::Release);
+                    }
+                }
+                is_own
             }
             (None, Some(_)) => false,
             // Of an earlier release, a node sends only addresses, and a single server nothing.
@@ -48,8 +79,9 @@ impl Identity {
     }
 
     /// The database that a single server had at the last connection, if it has named it.
-    pub fn served(&self) -> Option<u64> {
-        Some(self.served.load(Ordering::Acquire)).filter(|id| *id != 0)
+    pub fn served(&self) -> Option<Served> {
+        let [database, run, recovered, start] = [3, 2, 1, 0].map(|at| self.served[at].load(Ordering::Acquire));
+        (database != 0).then_some(Served { database, run, recovered: CommitTs(recovered), start: CommitTs(start) })
     }
 
     /// The path of the shared directory, if the handle has reached it before.

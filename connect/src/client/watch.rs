@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::channel::Channel;
 use super::groups::foreign_position;
+use super::identity::Served;
 use super::{Call, Connection, lock, set_deadline};
 use crate::engine::slots::{SLOTS, SlotRange, slot_of};
 use crate::engine::{
@@ -45,7 +46,8 @@ struct FeedState {
     only_slot: Option<u16>,
     parts: BTreeMap<u16, FeedPart>,
     /// The single server's database, in which alone the positions have a meaning.
-    database: Option<u64>,
+    served: Option<Served>,
+    last_event: CommitTs,
     end: Option<Error>,
     notify: Option<Arc<dyn Fn() + Send + Sync>>,
 }
@@ -100,9 +102,22 @@ impl FeedState {
                 part.progress.version = (!is_at_split).then_some(page.progress);
                 part.kept = page.slots.filter(|_| page.is_past_splits && page.slots != part.progress.slots);
                 (part.queued, part.is_polling, self.end) = (page.updates.len(), false, page.end);
+                self.last_event = page.updates.last().map_or(self.last_event, |update| update.event.at);
                 self.updates.extend(page.updates.into_iter().map(|update| (slot, update)));
             }
             (page, _) => self.end = Some(page.err().unwrap_or_else(Error::malformed)),
+        }
+    }
+
+    /// Fails if the watch cannot continue in the database that the server has now.
+    fn check_history(&mut self, served: Served) -> Result<()> {
+        let progress = self.parts.values().filter_map(|part| part.progress.version).max().unwrap_or_default();
+        match self.served.replace(served) {
+            Some(earlier) if served.lacks_history(&earlier, self.last_event, progress) => Err(Error::new(
+                CORERING_ERROR_COMPACTED,
+                "the server has another database now, or an earlier state of it; read the keys again",
+            )),
+            _ => Ok(()),
         }
     }
 
@@ -153,7 +168,7 @@ impl Connection {
             slot = at.slots.map_or(SLOTS, SlotRange::end);
             state.add(first, Ok(page));
         }
-        state.database = self.channel.dialer.identity.served();
+        state.served = self.channel.dialer.identity.served();
         feed.poll_again(state);
         Ok(Watch(feed))
     }
@@ -201,11 +216,8 @@ impl Feed {
     fn accept(self: &Arc<Self>, slot: u16, page: Result<WatchPage>) {
         let mut state = lock(&self.state);
         let before = (state.updates.len(), state.end.is_some());
-        let served = self.channel.dialer.identity.served();
-        let is_replaced = served.is_some_and(|served| *state.database.get_or_insert(served) != served);
-        let replaced =
-            || Error::new(CORERING_ERROR_COMPACTED, "the server has another database now; read the keys again");
-        state.add(slot, if is_replaced { Err(replaced()) } else { page });
+        let checked = self.channel.dialer.identity.served().map_or(Ok(()), |served| state.check_history(served));
+        state.add(slot, checked.and(page));
         let (has_news, notify) = (before != (state.updates.len(), state.end.is_some()), state.notify.clone());
         self.poll_again(state);
         if has_news {

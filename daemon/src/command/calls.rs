@@ -14,7 +14,7 @@ use corering_acl::{
     StandingRequest, User,
 };
 use corering_connect::groups::Group;
-use corering_connect::protocol::{CLUSTER_ID, DATABASE_ID, VERSION};
+use corering_connect::protocol::{CLUSTER_ID, DATABASE_ID, RECOVERED, RUN_ID, START, VERSION};
 use corering_connect::server::{self, Access, Host, HostKind, Need};
 use corering_connect::status::corering_status::CORERING_ERROR_DENIED;
 use corering_engine::replication::ReadLevel;
@@ -98,7 +98,10 @@ fn greeting(session: &Session, group: GroupId, needs_leader: bool) -> Result<(St
     let root = &session.thread().shared;
     let Some(cluster) = session.cluster() else {
         let gone = CommandError::fixed("ERR this server is not a cluster with several groups; connect again");
-        let line = format!("OK {DATABASE_ID}{:x}", root.engine.report().db_id);
+        let (database, run) = (root.engine.report().db_id, &session.identity().run_id[..16]);
+        let origin = root.engine.client().epoch_origin();
+        let (recovered, start) = (origin.recovered.0, origin.start.0);
+        let line = format!("OK {DATABASE_ID}{database:x} {RUN_ID}{run} {RECOVERED}{recovered:x} {START}{start:x}");
         return group.is_root().then(|| (line, Arc::clone(root))).ok_or(gone);
     };
     if !session.outlives_engine {

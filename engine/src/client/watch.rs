@@ -103,4 +103,10 @@ impl Client {
     pub(crate) fn history_after(&self) -> CommitTs {
         self.shared.root.record().history_after
     }
+
+    /// Returns how the commits since the open follow the earlier ones.
+    #[doc(hidden)]
+    pub fn epoch_origin(&self) -> crate::root::EpochOrigin {
+        self.shared.root.origin()
+    }
 }

@@ -151,6 +151,7 @@ async fn start_epoch(
     // Differs from the salts of earlier epochs, even if the random source repeats. Zero means no
     // journal.
     let salt = journal.as_ref().map_or(0, |_| host.random_u64().wrapping_add(previous_epoch.0).max(1));
-    let (_, start) = root.begin_epoch(last, salt)?;
+    let begin = if home.options.read_only { Root::begin_read_only_epoch } else { Root::begin_epoch };
+    let (_, start) = begin(root, last, salt)?;
     Ok(EpochStart { start, journal, found, entries: None })
 }

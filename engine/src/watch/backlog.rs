@@ -2,8 +2,8 @@
 //! shards' write-ahead logs.
 //!
 //! Guards: all changes after the watch's start are queued in order, or the watch fails because they
-//! were trimmed. It becomes live at exactly the position that it has read up to. The watcher's
-//! queue applies backpressure to the reading.
+//! were trimmed or its start is not a version of this database. It becomes live at exactly the position
+//! that it has read up to. The watcher's queue applies backpressure to the reading.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -54,6 +54,10 @@ async fn read_from_logs(
     queue: &WatchQueue,
     from: CommitTs,
 ) -> Result<Option<CommitTs>> {
+    let origin = client.epoch_origin();
+    if origin.skips(from) {
+        return Err(Error::Compacted { oldest: origin.start });
+    }
     // After the sync, all commits up to this timestamp are in the logs.
     let upto = client.hub().last();
     client.sync().await?;

@@ -59,6 +59,7 @@ fn all() -> WatchKeys {
     WatchKeys::Prefix(Vec::new())
 }
 
+#[track_caller]
 fn next(watch: &Watch) -> WatchEvent {
     watch.wait(SOON).unwrap().expect("an event arrives before the timeout")
 }
@@ -226,6 +227,32 @@ fn a_watch_resumes_after_restarts_and_from_before_the_first_watch() {
     }
     let at = db.put(b"live", b"now");
     assert_eq!(next(&live).at, at);
+}
+
+#[test]
+fn a_version_of_another_history_is_compacted() {
+    let (mut db, copy) = (Db::new(shards(2)), TempDir::new().unwrap());
+    let kept = db.put(b"kept", b"");
+    db.engine.take().unwrap().close().unwrap();
+    crate::encryption::copy_dir(&db.dir.path().join("."), copy.path());
+    let reader = Engine::open(db.dir.path(), Options { read_only: true, ..Options::default() }).unwrap();
+    let read = reader.client().last_commit();
+    reader.close().unwrap();
+    db.engine = Some(Engine::open(db.dir.path(), shards(2)).unwrap());
+    let (idle, later) = (db.client().last_commit(), db.put(b"later", b""));
+    // Versions of two opens differ only if the clock does.
+    std::thread::sleep(Duration::from_millis(5));
+    let earlier = Db { engine: Some(Engine::open(copy.path(), shards(2)).unwrap()), dir: copy, options: shards(2) };
+    for other in [&earlier, &Db::new(shards(2))] {
+        let own = other.put(b"own", b"");
+        for foreign in [idle, later] {
+            let Err(Error::Compacted { oldest }) = other.watch(all(), Some(foreign)).wait(SOON) else { panic!() };
+            assert_eq!(next(&other.watch(all(), Some(oldest))).at, own);
+        }
+        assert!(next(&other.watch(all(), Some(CommitTs(1)))).at <= own);
+    }
+    assert!(next(&earlier.watch(all(), Some(kept))).at > later);
+    assert_eq!([kept, read, idle].map(|from| next(&db.watch(all(), Some(from))).at), [later; 3]);
 }
 
 #[test]
