@@ -32,16 +32,32 @@ def test_later_operations_do_not_overtake_a_batch_over_shards(tmp_path: Path, is
     asyncio.run(main())
 
 
-def test_later_operations_do_not_overtake_a_commit(tmp_path: Path) -> None:
-    """Only on a directory: over a connection, another thread submits the commit at an unknown time."""
+@pytest.mark.parametrize("capacity", [1, 7])
+def test_writes_that_wait_for_room_keep_their_order(db: corering.Database, capacity: int) -> None:
+    async def main() -> None:
+        async with aio.AsyncDatabase(db, capacity=capacity) as adb:
+            tasks = []
+            for number in range(300):
+                tasks.append(asyncio.ensure_future(adb.incr(b"n", durability="none")))
+                if number > 50:
+                    await asyncio.sleep(0.0001 * (number % 3))
+                if number % 10 == 9:
+                    tasks[number // 2].cancel()
+            counts = [count for count in await asyncio.gather(*tasks, return_exceptions=True) if isinstance(count, int)]
+            assert len(counts) >= 270 and counts == sorted(counts)
 
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_later_operations_do_not_overtake_a_commit(tmp_path: Path, is_shared: bool) -> None:
     async def commit(db: aio.AsyncDatabase, key: bytes, is_committing: asyncio.Event) -> None:
         async with db.transaction() as tx:
             tx.put(key, LARGE)
             is_committing.set()
 
     async def main() -> None:
-        async with aio.open(tmp_path / "db", shards=2, memory_bytes=8 << 20) as db:
+        async with aio.open(tmp_path / "db", shards=2, memory_bytes=8 << 20, shared=is_shared) as db:
             for key in (b"%d" % number for number in range(100)):
                 is_committing = asyncio.Event()
                 fillers = [asyncio.ensure_future(db.put(b"filler%d" % number, LARGE * 4)) for number in range(10)]

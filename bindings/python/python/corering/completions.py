@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import collections
 import os
 from collections.abc import Awaitable
 from typing import Any, Callable, Optional, TypeVar
 
 from ._native import ffi, lib
+from .admission import Admission
 from .calls import BUSY_PAUSE_SECONDS
 from .database import Database
 from .errors import BusyError, ClosedError, check, last_error
@@ -42,7 +42,7 @@ class Completions:
         self._results = ffi.new("corering_result[]", _REAP_BATCH)
         self._count = ffi.new("size_t *")
         self._open: dict[int, asyncio.Future[Result]] = {}
-        self._waiting: collections.deque[asyncio.Future[None]] = collections.deque()
+        self._admission = Admission()
         #: Tags in `_open` of waits on other parties, such as another transaction, and of lock and
         #: service waits, which can be cancelled.
         self._waits: set[int] = set()
@@ -80,9 +80,7 @@ class Completions:
             self._loop.remove_reader(self._fd)
             self._stop_messages()
             self._threads.stop()
-            for waiting in self._waiting:
-                if not waiting.done():
-                    waiting.set_result(None)
+            self._admission.wake(1)
             check(lib.corering_queue_free(self._queue))
 
     def __copy__(self) -> Completions:
@@ -128,7 +126,8 @@ class Completions:
         return await self._submit(lambda at: self._send(operation, options, at))
 
     async def _submit(self, send: Callable[[int], int]) -> Result:
-        at, outcome = await self._begin(send)
+        self._check_usable()
+        at, outcome = await self._admission.enter(lambda: self._try_begin(send))
         try:
             done = await outcome
         except asyncio.CancelledError:
@@ -180,23 +179,20 @@ class Completions:
         return done
 
     async def _begin(self, send: Callable[[int], int]) -> tuple[int, asyncio.Future[Result]]:
-        """Submits a request once the queue has a free slot. Returns its tag and the future of its
-        completion.
-        """
-        try:
-            while True:
-                self._check_usable()
-                at = self._next
-                status = send(at)
-                if status >= 0:
-                    break
-                if status != lib.CORERING_ERROR_BUSY:
-                    raise last_error(status)
-                await self._turn()
-        except BaseException:
-            # This task may have been woken for a free slot, so pass the wake-up on.
-            self._wake_one()
-            raise
+        """Submits a wait, which needs no slot."""
+        while (begun := self._try_begin(send)) is None:
+            await asyncio.sleep(BUSY_PAUSE_SECONDS)
+        return begun
+
+    def _try_begin(self, send: Callable[[int], int]) -> Optional[tuple[int, asyncio.Future[Result]]]:
+        """Submits a request, unless the queue is full. Returns its tag and the future of its completion."""
+        self._check_usable()
+        at = self._next
+        status = send(at)
+        if status == lib.CORERING_ERROR_BUSY:
+            return None
+        if status < 0:
+            raise last_error(status)
         self._next = at + 1
         future: asyncio.Future[Result] = self._loop.create_future()
         self._open[at] = future
@@ -205,12 +201,6 @@ class Completions:
     async def _cancel(self, at: int) -> None:
         while lib.corering_queue_cancel(self._queue, at) == lib.CORERING_ERROR_BUSY:
             await asyncio.sleep(0.001)
-
-    async def _turn(self) -> None:
-        """Waits until a completion was reaped."""
-        turn: asyncio.Future[None] = self._loop.create_future()
-        self._waiting.append(turn)
-        await turn
 
     def _send(self, operation: Operation, options: Any, at: int) -> int:
         op = ffi.new("corering_op *")
@@ -228,14 +218,7 @@ class Completions:
             # The caller may have been cancelled. Its write took effect anyway.
             if future is not None and not future.done():
                 future.set_result(done)
-            self._wake_one()
-
-    def _wake_one(self) -> None:
-        while self._waiting:
-            turn = self._waiting.popleft()
-            if not turn.done():
-                turn.set_result(None)
-                break
+        self._admission.wake(self._count[0])
 
 
 def closed_error() -> ClosedError:

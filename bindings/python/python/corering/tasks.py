@@ -243,6 +243,8 @@ class RemoteTransaction(AsyncTransaction):
     def _begin(self, how: How, again: int) -> None:
         self._arguments = how, again
         self._turn = asyncio.Lock()
+        #: How many calls run, or wait for their turn.
+        self._calls = 0
 
     @functools.cached_property
     def _tx(self) -> Any:
@@ -258,14 +260,21 @@ class RemoteTransaction(AsyncTransaction):
         """Runs one call at a time, each to its end even if the task is cancelled."""
 
         async def run() -> T:
-            async with self._turn:
-                # A transaction that has not begun holds nothing, so it may queue for a thread.
-                threads = self._async_db._threads
-                return await (threads.run if "_tx" in self.__dict__ else threads.read)(call)
+            try:
+                async with self._turn:
+                    # A transaction that has not begun holds nothing, so it may queue for a thread.
+                    threads = self._async_db._threads
+                    return await (threads.run if "_tx" in self.__dict__ else threads.read)(call)
+            finally:
+                self._calls -= 1
 
+        self._calls += 1
         return await asyncio.shield(run())
 
     async def _queue(self, send: Callable[[int], int], *, is_wait: bool) -> Result:
+        if self._has_written and not is_wait and not self._calls:
+            # The loop's own thread submits the commit, so that later writes follow it.
+            return await super()._queue(send, is_wait=False)
         # With several groups, the first submission begins the transaction at the server.
         return await self._async_db._submit_from(self._call, send, is_wait=is_wait)
 

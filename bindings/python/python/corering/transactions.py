@@ -110,6 +110,7 @@ class TransactionBase(Updates):
         self._updates: list[Deferred[Any]] = []
         self._open = True
         self._committed = False
+        self._has_written = False
         self._deadline = math.inf
         self._begin(how, again)
 
@@ -168,6 +169,7 @@ class TransactionBase(Updates):
         key, value = as_bytes(key), as_value(value)
         options = write_options(ttl, expires_at, None, keyspace_number(keyspace, self._db), None, session)
         check(lib.corering_tx_put(self._tx, key, len(key), value, len(value), options))
+        self._has_written = True
 
     def put(
         self,
@@ -190,6 +192,7 @@ class TransactionBase(Updates):
         """
         key = as_bytes(key)
         check(lib.corering_tx_delete(self._tx, key, len(key), write_options(None, None, None, keyspace_number(keyspace, self._db))))
+        self._has_written = True
 
     def put_if(
         self,
@@ -209,6 +212,7 @@ class TransactionBase(Updates):
         options = write_options(ttl, expires_at, None, keyspace_number(keyspace, self._db), None, session)
         status = check(lib.corering_tx_put_if(self._tx, key, len(key), value, len(value), asked, options))
         del kept
+        self._has_written = True
         return bool(status == lib.CORERING_OK)
 
     def _add(self, name: str, arguments: tuple[Any, ...], update: Optional[Deferred[Any]] = None) -> None:
@@ -220,6 +224,7 @@ class TransactionBase(Updates):
             check(call(self._tx, *arguments, index))
             # This drops the updates that were rolled back to a savepoint.
             self._updates[index[0] :] = [update]
+        self._has_written = True
 
     def _count(self, prefix: Optional[BytesLike], keyspace: KeyspaceLike, range_: Selection) -> int:
         options, kept = range_options(self._db, prefix, keyspace=keyspace, **range_)
