@@ -77,7 +77,7 @@ impl ReplyLimits {
     /// Starts counting the elements of a reply.
     #[inline]
     pub fn budget(self) -> ReplyBudget {
-        ReplyBudget { max: self.memory, spent: 0, has_refused: false }
+        ReplyBudget { max: self.memory, spent: 0 }
     }
 }
 
@@ -98,29 +98,21 @@ pub fn check_not_refused(response: &Response) -> CommandResult {
 pub struct ReplyBudget {
     max: u64,
     spent: u64,
-    has_refused: bool,
 }
 
 impl ReplyBudget {
     /// Counts the next element, unless the earlier ones have used up the budget.
     #[inline]
     pub fn admits(&mut self, len: usize) -> bool {
-        self.has_refused = self.spent > self.max;
+        let has_room = self.spent <= self.max;
         self.spent += len as u64 + ELEMENT_OVERHEAD;
-        !self.has_refused
+        has_room
     }
 
     /// Like [`ReplyBudget::admits`], for a command that cannot end its reply early.
     #[inline]
     pub fn spend(&mut self, len: usize) -> CommandResult {
-        self.admits(len);
-        self.check_complete()
-    }
-
-    /// Fails if an element was not admitted.
-    #[inline]
-    pub fn check_complete(&self) -> CommandResult {
-        if self.has_refused { Err(self.limits().refusal(ASK_FOR_LESS)) } else { Ok(()) }
+        if self.admits(len) { Ok(()) } else { Err(self.limits().refusal(ASK_FOR_LESS)) }
     }
 
     /// Counts the reply of one command of an `EXEC`.

@@ -1,9 +1,10 @@
 //! Reading a stream through a consumer group. A delivered entry stays in the pending entries list
 //! (PEL) until it is acknowledged.
 
+use std::ops::Range;
 use std::sync::Arc;
 
-use corering_engine::{Collection, Direction, Edit, Error, Keyspace, Scratch, Tree, Tx};
+use corering_engine::{Collection, Direction, Edit, Error, Scratch, Tree, Tx};
 use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::errors::{CommandError, CommandResult};
@@ -102,19 +103,17 @@ fn xreadgroup<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> 
     let limits = ctx.reply_limits();
     let read = move |tx: &mut Tx<'_>, ready_key: ReadyKey<'_>| {
         let targets = targets.iter().filter(|(key, _)| ready_key.is_none_or(|ready_key| ready_key == key));
+        // A stream's changes cannot be undone when a later one fails.
+        let mut budget = limits.budget();
         for (key, after_id) in targets.clone() {
-            reader.check(tx, keyspace, key)?;
-            after_id.clone()?;
+            reader.check(&KeyView::new(tx, keyspace, key)?, key, after_id, &mut budget)?;
         }
         let (mut streams, mut notifications) = (Vec::new(), Vec::new());
-        let budget = &mut limits.budget();
         for (key, after_id) in targets {
             let mut cell = KeyCell::new(tx, keyspace, key, services.notifies());
-            // Once a stream has delivered entries, the command can no longer fail, and ends early instead.
-            let may_fail = streams.is_empty();
             let entries = match after_id.clone()? {
-                None => reader.new_entries(&mut cell, ready_key.is_some(), budget, may_fail)?,
-                Some(after_id) => Some(reader.redeliver_pending(&mut cell, after_id, budget, may_fail)?),
+                None => reader.new_entries(&mut cell, ready_key.is_some())?,
+                Some(after_id) => Some(reader.redeliver_pending(&mut cell, after_id)?),
             };
             streams.extend(entries.map(|entries| (key.clone(), entries)));
             notifications.extend(cell.into_notification());
@@ -137,9 +136,14 @@ struct GroupReader {
 }
 
 impl GroupReader {
-    fn check(&self, tx: &Tx<'_>, keyspace: Keyspace, key: &[u8]) -> CommandResult {
-        let last = KeyView::new(tx, keyspace, key)?
-            .with_collection(STREAM, |stream| Ok(progress(&stream.tree(METADATA)?, &self.group)?))?;
+    /// Fails if the group or the ID is invalid, or if the entries to deliver exceed the budget.
+    fn check(
+        &self,
+        found: &KeyView<'_>,
+        key: &[u8],
+        after_id: &Result<Option<StreamId>, CommandError>,
+        budget: &mut ReplyBudget,
+    ) -> CommandResult {
         let missing = || {
             let text = [
                 b"NOGROUP No such key '",
@@ -150,25 +154,60 @@ impl GroupReader {
             ];
             CommandError::bytes(text.concat())
         };
-        last.map(drop).ok_or_else(missing)
+        found.with_collection(STREAM, |stream| {
+            let metadata = stream.tree(METADATA)?;
+            let group = progress(&metadata, &self.group)?.ok_or_else(missing)?;
+            let (entries, after_id) = (stream.tree(ENTRIES)?, after_id.clone()?);
+            let pending = match after_id {
+                Some(after_id) => self.own_pending(&metadata, after_id)?,
+                None if self.claim_ms.is_some() => self.idle_pending(&mut Edit::of(stream), found.now_ms())?,
+                None => Vec::new(),
+            };
+            for PendingEntry { id, .. } in &pending {
+                budget.spend(entries.get_in(&id.to_bytes(), &Scratch::default())?.map_or(0, <[u8]>::len))?;
+            }
+            let mut spent = Ok(());
+            if after_id.is_none() {
+                let ranks = new_ranks(&entries, &group, self.count - pending.len() as u64)?;
+                entries.walk(ranks, Direction::Forward, |_, fields| {
+                    spent = budget.spend(fields.len());
+                    spent.is_ok()
+                })?;
+            }
+            spent
+        })
+    }
+
+    /// The pending entries that are due to be claimed.
+    fn idle_pending(&self, stream: &mut Edit<'_>, now_ms: u64) -> Result<Vec<PendingEntry>, Error> {
+        let Some(latest_ms) = self.claim_ms.and_then(|idle_ms| now_ms.checked_sub(idle_ms)) else {
+            return Ok(Vec::new());
+        };
+        delivery_order::oldest(stream, &self.group, latest_ms.max(PendingEntry::RELEASED_END - 1), self.count)
+    }
+
+    /// The consumer's pending entries after an ID.
+    fn own_pending(&self, metadata: &Tree<'_>, after_id: StreamId) -> Result<Vec<PendingEntry>, Error> {
+        let mut own_pending = Vec::new();
+        let Some(from) = after_id.successor() else { return Ok(own_pending) };
+        for_each_pending(metadata, &self.group, from, |pending| {
+            if pending.belongs_to(&self.consumer) {
+                own_pending.push(pending);
+            }
+            (own_pending.len() as u64) < self.count
+        })?;
+        Ok(own_pending)
     }
 
     /// Delivers pending entries that are due to be claimed, and then new ones. `None` if there are
     /// neither.
-    fn new_entries(
-        &self,
-        cell: &mut KeyCell<'_, '_>,
-        is_blocked: bool,
-        budget: &mut ReplyBudget,
-        may_fail: bool,
-    ) -> Result<Option<Vec<u8>>, CommandError> {
+    fn new_entries(&self, cell: &mut KeyCell<'_, '_>, is_blocked: bool) -> Result<Option<Vec<u8>>, CommandError> {
         let now_ms = cell.now_ms();
         let mut entries = Vec::new();
         let ((claimed, new), _) = cell.edit_without_event(STREAM, |stream| {
             let mut reply = Reply::new(&mut entries, self.form);
-            let claimed = self.claim_idle(stream, now_ms, &mut reply, budget)?;
-            let new = self.deliver_new(stream, self.count - claimed, now_ms, &mut reply, budget)?;
-            if may_fail { budget.check_complete() } else { Ok(()) }.map(|()| (claimed, new))
+            let claimed = self.claim_idle(stream, now_ms, &mut reply)?;
+            Ok((claimed, self.deliver_new(stream, self.count - claimed, now_ms, &mut reply)?))
         })?;
         if claimed + new > 0 || !is_blocked {
             record_consumer_attempt(cell, &self.group, &self.consumer, claimed > 0 || new > 0 && !self.no_ack)?;
@@ -182,23 +221,12 @@ impl GroupReader {
     }
 
     /// Returns the number of entries claimed.
-    fn claim_idle(
-        &self,
-        stream: &mut Edit<'_>,
-        now_ms: u64,
-        reply: &mut Reply<'_>,
-        budget: &mut ReplyBudget,
-    ) -> Result<u64, Error> {
-        let Some(latest_ms) = self.claim_ms.and_then(|idle_ms| now_ms.checked_sub(idle_ms)) else { return Ok(0) };
-        let idle =
-            delivery_order::oldest(stream, &self.group, latest_ms.max(PendingEntry::RELEASED_END - 1), self.count)?;
-        for (claimed, before) in idle.iter().enumerate() {
+    fn claim_idle(&self, stream: &mut Edit<'_>, now_ms: u64, reply: &mut Reply<'_>) -> Result<u64, Error> {
+        let idle = self.idle_pending(stream, now_ms)?;
+        for before in &idle {
             let id = before.id.to_bytes();
             let scratch = Scratch::default();
             let fields = stream.tree(ENTRIES).get_in(&id, &scratch)?.unwrap_or_default();
-            if !budget.admits(fields.len()) {
-                return Ok(claimed as u64);
-            }
             self.reply_delivery(
                 reply,
                 &id,
@@ -218,22 +246,10 @@ impl GroupReader {
     }
 
     /// Delivers up to `count` entries that are new to the group, and returns their number.
-    fn deliver_new(
-        &self,
-        stream: &mut Edit<'_>,
-        count: u64,
-        now_ms: u64,
-        reply: &mut Reply<'_>,
-        budget: &mut ReplyBudget,
-    ) -> Result<u64, Error> {
+    fn deliver_new(&self, stream: &mut Edit<'_>, count: u64, now_ms: u64, reply: &mut Reply<'_>) -> Result<u64, Error> {
         let (entries, metadata) = (stream.tree(ENTRIES), stream.tree(METADATA));
-        let group = progress(&metadata, &self.group)?.unwrap_or_default();
-        let Some(from) = group.last_delivered.successor() else { return Ok(0) };
-        let (start, mut ids) = (entries.rank(&from.to_bytes())?.0, Vec::new());
-        entries.walk(start..start.saturating_add(count), Direction::Forward, |id, fields| {
-            if !budget.admits(fields.len()) {
-                return false;
-            }
+        let (group, mut ids) = (progress(&metadata, &self.group)?.unwrap_or_default(), Vec::new());
+        entries.walk(new_ranks(&entries, &group, count)?, Direction::Forward, |id, fields| {
             self.reply_delivery(reply, id, fields, 0, 0);
             ids.push(StreamId::from_bytes(id));
             true
@@ -263,41 +279,20 @@ impl GroupReader {
     }
 
     /// Redelivers the consumer's pending entries. For a deleted entry, only the ID is returned.
-    fn redeliver_pending(
-        &self,
-        cell: &mut KeyCell<'_, '_>,
-        after_id: StreamId,
-        budget: &mut ReplyBudget,
-        may_fail: bool,
-    ) -> Result<Vec<u8>, CommandError> {
+    fn redeliver_pending(&self, cell: &mut KeyCell<'_, '_>, after_id: StreamId) -> Result<Vec<u8>, CommandError> {
         let now_ms = cell.now_ms();
-        let mut own_pending = Vec::new();
-        cell.found()?.with_collection(STREAM, |stream| {
-            let Some(from) = after_id.successor() else { return Ok(()) };
-            Ok(for_each_pending(&stream.tree(METADATA)?, &self.group, from, |pending| {
-                if pending.belongs_to(&self.consumer) {
-                    own_pending.push(pending);
-                }
-                (own_pending.len() as u64) < self.count
-            })?)
-        })?;
+        let own_pending =
+            cell.found()?.with_collection(STREAM, |stream| Ok(self.own_pending(&stream.tree(METADATA)?, after_id)?))?;
         record_consumer_attempt(cell, &self.group, &self.consumer, false)?;
         cell.edit_without_event(STREAM, |stream| {
-            for (at, pending) in own_pending.iter().enumerate() {
-                if let Some(len) =
-                    stream.tree(ENTRIES).get_in(&pending.id.to_bytes(), &Scratch::default())?.map(<[u8]>::len)
-                {
-                    // An empty list would say that nothing is pending.
-                    if !budget.admits(len) && at > 0 {
-                        own_pending.truncate(at);
-                        break;
-                    }
+            for pending in &own_pending {
+                if stream.tree(ENTRIES).get_in(&pending.id.to_bytes(), &Scratch::default())?.is_some() {
                     let redelivered =
                         PendingEntry { since_ms: now_ms, delivery_count: pending.count_after(1), ..pending.clone() };
                     redelivered.save(stream, &self.group)?;
                 }
             }
-            if may_fail { budget.check_complete() } else { Ok(()) }
+            Ok(())
         })?;
         let mut bytes = Vec::new();
         let mut reply = Reply::new(&mut bytes, self.form);
@@ -309,6 +304,13 @@ impl GroupReader {
         })?;
         Ok(bytes)
     }
+}
+
+/// The ranks of up to `count` entries that are new to the group.
+fn new_ranks(entries: &Tree<'_>, group: &GroupProgress, count: u64) -> Result<Range<u64>, Error> {
+    let Some(from) = group.last_delivered.successor() else { return Ok(0..0) };
+    let start = entries.rank(&from.to_bytes())?.0;
+    Ok(start..start.saturating_add(count))
 }
 
 fn reply_pending_entry(entries: &Tree<'_>, id: StreamId, reply: &mut Reply<'_>) -> CommandResult {
