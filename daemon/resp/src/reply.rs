@@ -80,12 +80,17 @@ pub struct Reply<'a> {
     form: ReplyFormat,
     /// Strings are dropped once the buffer is longer than this.
     len_max: usize,
+    /// The bytes of strings that were written beyond `len_max`, with their headers.
+    trailing_bytes: u32,
     is_truncated: bool,
 }
 
+/// After a string that fills a bounded reply, this much may still follow: the rest of its entry, such as a score.
+const TRAILING_BYTES_MAX: u32 = 64 << 10;
+
 impl<'a> Reply<'a> {
     pub fn new(out: &'a mut Vec<u8>, form: impl Into<ReplyFormat>) -> Reply<'a> {
-        Reply { out, form: form.into(), len_max: usize::MAX, is_truncated: false }
+        Reply { out, form: form.into(), len_max: usize::MAX, trailing_bytes: 0, is_truncated: false }
     }
 
     /// A writer that drops further strings once it has written more than `bytes`. The caller must
@@ -93,17 +98,24 @@ impl<'a> Reply<'a> {
     #[inline]
     pub fn bounded(out: &'a mut Vec<u8>, form: ReplyFormat, bytes: u64) -> Reply<'a> {
         let len_max = out.len().saturating_add(usize::try_from(bytes).unwrap_or(usize::MAX));
-        Reply { out, form, len_max, is_truncated: false }
+        Reply { out, form, len_max, trailing_bytes: 0, is_truncated: false }
     }
 
     pub fn is_truncated(&self) -> bool {
         self.is_truncated
     }
 
-    /// Whether the next string would be dropped.
+    /// Whether it has written more than its bound.
     #[inline]
     pub fn is_full(&self) -> bool {
         self.out.len() > self.len_max
+    }
+
+    #[cold]
+    fn admits_trailing(&mut self, len: usize) -> bool {
+        self.trailing_bytes = self.trailing_bytes.saturating_add(u32::try_from(len + 16).unwrap_or(u32::MAX));
+        self.is_truncated = self.trailing_bytes > TRAILING_BYTES_MAX;
+        !self.is_truncated
     }
 
     /// The bytes that it may write before it is full.
@@ -151,8 +163,7 @@ impl<'a> Reply<'a> {
 
     #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {
-        if self.is_full() {
-            self.is_truncated = true;
+        if self.is_full() && !self.admits_trailing(bytes.len()) {
             return;
         }
         self.out.reserve(bytes.len() + 24);
