@@ -33,7 +33,6 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 
 use super::batch_ops::{BatchOp, BatchOps};
 use super::cell::Response;
-use super::lookups::Lookups;
 use super::operation::Notification;
 use super::receipts::{self, ReceiptOrder};
 use super::services::KeyspaceServices;
@@ -63,7 +62,6 @@ pub struct Batcher {
     executor: Rc<dyn Executor>,
     /// Limits the in-flight writes of all connections of this thread.
     pub write_budget: WriteBudget,
-    pub lookups: Arc<Lookups>,
     pub probing: Probing,
     /// Number of connections on this thread.
     connections: Cell<usize>,
@@ -82,20 +80,13 @@ pub struct Batcher {
 }
 
 impl Batcher {
-    pub fn new(
-        services: Arc<KeyspaceServices>,
-        client: Client,
-        executor: Rc<dyn Executor>,
-        lookups: Arc<Lookups>,
-        threads: u16,
-    ) -> Batcher {
+    pub fn new(services: Arc<KeyspaceServices>, client: Client, executor: Rc<dyn Executor>, threads: u16) -> Batcher {
         let write_budget = WriteBudget::new(services.settings().inbox_len, threads);
         Batcher {
             services,
             client,
             executor,
             write_budget,
-            lookups,
             probing: Probing::default(),
             connections: Cell::new(0),
             batches: RefCell::default(),

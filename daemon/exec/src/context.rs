@@ -6,6 +6,7 @@ use corering_engine::{Client, Expiry, Keyspace, SessionKey, ShardId, WriteOption
 use corering_resp::{Protocol, ReplyFormat};
 
 use super::cursors::Cursors;
+use super::lookups::Lookups;
 use super::receipts::ReceiptOrder;
 use super::reply_limits::ReplyLimits;
 use super::services::KeyspaceServices;
@@ -16,6 +17,7 @@ use crate::config::Settings;
 pub struct CommandContext {
     pub client: Client,
     pub services: Arc<KeyspaceServices>,
+    pub lookups: Arc<Lookups>,
     /// The settings as of the connection's latest requests.
     pub settings: Arc<Settings>,
     pub keyspace: Keyspace,

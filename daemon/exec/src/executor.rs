@@ -20,6 +20,7 @@ use super::context::CommandContext;
 use super::errors::{CommandError, CommandResult};
 use super::events::Event;
 use super::key_view::{HASH, KeyView};
+use super::long_reads::{can_stream, exceeds_receipt};
 use super::operation::{Notification, Operation};
 use super::output::{OutputQueue, PendingReply, UNKNOWN_BYTES};
 use super::scan::KeyVisitor;
@@ -55,6 +56,8 @@ pub struct CommandExecutor {
     pub batching: BatchingPolicy,
     /// See [`Progress::Cold`].
     pub cold: Vec<ColdRange>,
+    /// A command that may fill one key from others, such as RENAME, may be in flight.
+    may_be_copying: bool,
 }
 
 /// How far the executor got with a command's work.
@@ -99,6 +102,7 @@ impl CommandExecutor {
             pipelined: false,
             batching: BatchingPolicy::default(),
             cold: Vec::new(),
+            may_be_copying: false,
         }
     }
 
@@ -232,7 +236,7 @@ impl CommandExecutor {
         on_miss: OnMiss,
     ) -> Result<Progress, CommandError> {
         if self.ctx.receipt.is_some() && would_skip_receipt(work, batch_bytes) {
-            return Ok(self.run_unless_cold(work, batch_bytes, on_miss));
+            return Ok(self.run_with_receipt(work, batch_bytes, on_miss));
         }
         let key = work.keys.first();
         match &mut work.kind {
@@ -304,6 +308,33 @@ impl CommandExecutor {
         Ok(self.run_unless_cold(work, batch_bytes, on_miss))
     }
 
+    /// Leaves a read unfinished if its reply may be too long for a receipt.
+    #[inline(never)]
+    fn run_with_receipt(&mut self, work: &mut Work<'_>, batch_bytes: Option<usize>, on_miss: OnMiss) -> Progress {
+        if !can_stream(work) {
+            return self.run_unless_cold(work, batch_bytes, on_miss);
+        }
+        if self.is_cold(work, on_miss) {
+            return Progress::Cold;
+        }
+        self.may_be_copying &= !self.output.is_settled();
+        if !self.may_be_copying && self.try_read_with_receipt(work, batch_bytes) {
+            Progress::Finished
+        } else {
+            Progress::Unfinished
+        }
+    }
+
+    /// Runs a read that could be streamed, if it needs a receipt and its reply fits into one.
+    pub fn try_read_with_receipt(&mut self, work: &mut Work<'_>, batch_bytes: Option<usize>) -> bool {
+        let fits = self.ctx.receipt.is_some() && can_stream(work) && !exceeds_receipt(&self.ctx, work);
+        if fits {
+            self.may_be_copying = false;
+            self.run_as_op(work, batch_bytes);
+        }
+        fits
+    }
+
     #[inline(always)]
     fn run_unless_cold(&mut self, work: &mut Work<'_>, batch_bytes: Option<usize>, on_miss: OnMiss) -> Progress {
         let reads_keys = !matches!(work.kind, WorkKind::Put(..) | WorkKind::PutAll(_) | WorkKind::Call(_));
@@ -342,6 +373,7 @@ impl CommandExecutor {
             _ if is_read_only => UNKNOWN_BYTES,
             _ => work.keys.first().len(),
         };
+        self.may_be_copying |= keys.len() > 1 && matches!(work.kind, WorkKind::Atomic(..));
         let kind = std::mem::replace(&mut work.kind, WorkKind::Guards);
         let op = build_op(kind, keys, work.may_unblock, &self.ctx);
         self.submit(keys, bytes, submit_options, std::mem::take(&mut work.guards), op);
@@ -663,8 +695,7 @@ impl CommandExecutor {
         if !found && self.ctx.settings.notify_keyspace_events.notifies_missed() {
             self.ctx.services.publish_event(self.ctx.keyspace, key, Event::Missed);
         }
-        let lookups = &self.batcher.lookups;
-        if found { lookups.hits.add(1) } else { lookups.misses.add(1) }
+        self.ctx.lookups.count(found);
     }
 
     /// Whether to yield after reading this number of keys.

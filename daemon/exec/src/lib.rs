@@ -32,6 +32,7 @@ pub mod flush;
 pub mod key_counts;
 pub mod key_view;
 pub mod landmarks;
+mod long_reads;
 pub mod lookups;
 pub mod operation;
 pub mod output;

@@ -13,7 +13,7 @@ use super::operation::Operation;
 use super::wait::{Pop, PopResult, ReadyKey};
 
 /// The longest reply that a receipt stores.
-const REPLY_LEN_MAX: usize = 1 << 20;
+pub(crate) const REPLY_LEN_MAX: usize = 1 << 20;
 const REPLY_LOST: &[u8] =
     b"-REPLYLOST the command was executed, but its reply was too large to be kept over a failover\r\n";
 

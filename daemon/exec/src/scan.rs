@@ -51,11 +51,16 @@ pub trait KeyScan: Send {
 pub fn visitor_op<K: AsRef<[u8]>>(mut visitor: Box<dyn KeyVisitor>, keys: &[K], ctx: &CommandContext) -> Operation {
     let (keyspace, form, limits) = (ctx.keyspace(), ctx.form(), ctx.reply_limits());
     let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.as_ref().to_vec()).collect();
+    let lookups = std::sync::Arc::clone(&ctx.lookups);
     Box::new(move |tx| {
         let response = limits.respond(form, |reply| {
             visitor.begin(keys.len(), reply);
-            keys.iter()
-                .try_for_each(|key| visitor.visit(&KeyView::new_in(tx, keyspace, key, &Scratch::default())?, reply))?;
+            for key in &keys {
+                let scratch = Scratch::default();
+                let found = KeyView::new_in(tx, keyspace, key, &scratch)?;
+                lookups.count_in_operation(found.value.is_some());
+                visitor.visit(&found, reply)?;
+            }
             visitor.end(reply);
             Ok(())
         });

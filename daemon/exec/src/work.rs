@@ -378,9 +378,11 @@ fn inspect_op(
     mut f: impl FnMut(&KeyView<'_>, &mut Reply<'_>) -> CommandResult + Send + 'static,
 ) -> Operation {
     let (keyspace, form, limits) = (ctx.keyspace(), ctx.form(), ctx.reply_limits());
+    let lookups = std::sync::Arc::clone(&ctx.lookups);
     Box::new(move |tx| {
         let scratch = Scratch::default();
         let found = KeyView::new_in(tx, keyspace, &key, &scratch)?;
+        lookups.count_in_operation(found.value.is_some());
         Ok((limits.respond(form, |reply| f(&found, reply)), Vec::new()))
     })
 }

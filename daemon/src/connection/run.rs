@@ -32,6 +32,9 @@ impl Session {
     /// Continues work that the executor returned unfinished. All earlier commands have been
     /// answered.
     pub async fn continue_work(&mut self, mut work: Work<'_>) -> CommandResult {
+        if self.executor.try_read_with_receipt(&mut work, None) {
+            return Ok(());
+        }
         let keys = work.keys.all().into_owned();
         match work.kind {
             WorkKind::Range(request, entries) => {

@@ -130,6 +130,7 @@ impl Session {
                 CommandContext {
                     client: server.client.clone(),
                     services,
+                    lookups: Arc::clone(&server.lookups),
                     settings,
                     keyspace: Keyspace::DEFAULT,
                     protocol: Protocol::Resp2,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use corering_engine::runtime::{Executor, TaskClass};
 use corering_engine::{Client, Local, SessionId, SessionKey, ShardId};
 use corering_exec::batcher::Batcher;
+use corering_exec::lookups::Lookups;
 
 use super::shared::Shared;
 
@@ -21,6 +22,7 @@ pub struct ServerThread {
     now_ms: Cell<u64>,
     /// Batches the commands of this thread's connections.
     pub batcher: Rc<Batcher>,
+    pub lookups: Arc<Lookups>,
     /// The lock sessions bound to this thread's connections.
     bound: RefCell<HashMap<(SessionId, u64), SessionKey>>,
 }
@@ -35,9 +37,9 @@ impl ServerThread {
                 services,
                 local.client.clone(),
                 Rc::clone(&local.executor),
-                lookups,
                 shared.thread_count,
             )),
+            lookups,
             shared,
             client: local.client,
             executor: local.executor,

@@ -695,3 +695,23 @@ fn clients_are_killed_by_age_and_show_their_watched_keys() {
     crate::common::until("it is a second old", || admin.integer("CLIENT KILL MAXAGE 1") == 1);
     assert_eq!(old.read_to_end().unwrap(), b"");
 }
+
+#[test]
+fn reads_in_pipelines_transactions_and_scripts_count_as_hits_and_misses() {
+    let server = Server::standalone(&[]);
+    let mut client = server.client();
+    let pipeline = [
+        "SET a 1",
+        "GET a",
+        "MGET a none",
+        "MULTI",
+        "GET a",
+        "HGET none f",
+        "EXEC",
+        "EVAL redis.call(KEYS[1],KEYS[2]) 2 GET a",
+    ];
+    client.send_raw(pipeline.map(|command| format!("{command}\r\n")).concat().as_bytes()).unwrap();
+    pipeline.iter().for_each(|command| assert!(!client.reply().unwrap().is_error(), "{command}"));
+    let info = client.text("INFO stats");
+    assert!(info.contains("keyspace_hits:4\r") && info.contains("keyspace_misses:2\r"), "{info}");
+}

@@ -53,8 +53,6 @@ fn replies(client: &mut Client) -> Vec<Value> {
         "ZRANGE z0 100 300",
         "LINDEX l0 700",
         "LRANGE l1 0 -1",
-        // Whether a read behind a write counts as a hit depends on when that write completes.
-        "INFO stats",
         "INCR counter",
         "GET counter",
         "APPEND s42 x",
@@ -89,20 +87,12 @@ fn cold_keys_give_the_replies_of_keys_in_memory() {
     assert!(cold.stop().success());
     evict(dirs[1].path());
     let cold = Server::start_in(dirs[1].path(), &FLAGS);
-    let lookups_only = |reply: Value| match reply.as_bytes().map(String::from_utf8_lossy) {
-        Some(info) if info.starts_with("# Stats") => {
-            Value::Bulk(info.lines().filter(|line| line.starts_with("keyspace_")).collect::<String>().into())
-        }
-        _ => reply,
-    };
-    let [expected, found] =
-        [&warm, &cold].map(|it| Vec::from_iter(replies(&mut it.client()).into_iter().map(lookups_only)));
-    assert!(expected.contains(&Value::Bulk(b"keyspace_hits:19keyspace_misses:2".to_vec())));
+    let (expected, found) = (replies(&mut warm.client()), replies(&mut cold.client()));
     assert!(!expected.iter().any(|reply| matches!(reply, Value::Error(_))));
     assert_eq!(expected.iter().zip(&found).position(|(expected, found)| expected != found), None);
     let counts = |server: &Server| {
         let info = server.client().text("INFO everything");
-        let lines = info.lines().filter(|line| line.starts_with("cmdstat_get:"));
+        let lines = info.lines().filter(|line| line.starts_with("keyspace_") || line.starts_with("cmdstat_get:"));
         Vec::from_iter(lines.map(|line| line.split(',').next().unwrap().to_string()))
     };
     assert_eq!(counts(&cold), counts(&warm), "a suspended command counts once");

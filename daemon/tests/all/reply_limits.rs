@@ -2,6 +2,7 @@
 
 use corering_resp::Value;
 
+use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, Server};
 use crate::dumps::flat;
 use crate::memory_bounds::peak_growth_mib;
@@ -108,6 +109,32 @@ fn a_reply_beyond_the_limit_is_streamed_or_refused_and_changes_nothing() {
 }
 
 #[test]
+fn every_node_streams_a_long_read_before_a_write_of_its_pipeline() {
+    let cluster = Cluster::new(&["--reply-memory-max", "1mb"]);
+    for node in [cluster.leader(), (cluster.leader() + 1) % NODES] {
+        let client = &mut Client::connect(cluster.port(node));
+        fill(client, 100_000, &["SET {t}# $", "HSET {t}hash # $", "RPUSH {t}list $"]);
+        let pipeline = [
+            ("LRANGE {t}list 0 1", 2),
+            ("MGET | {t}#", ELEMENTS),
+            ("HGETALL {t}hash", ELEMENTS),
+            ("RENAME {t}list {t}taken", 0),
+            ("LRANGE {t}taken 0 -1", ELEMENTS),
+            ("RENAME {t}taken {t}again", 0),
+            ("LRANGE {t}again 0 2", 3),
+            ("MGET {t}1 {t}2", 2),
+            ("DEL {t}again {t}hash | {t}#", 0),
+        ];
+        client.send_raw(pipeline.map(|(command, _)| expand(command) + "\r\n").concat().as_bytes()).unwrap();
+        for (command, values) in pipeline {
+            let reply = client.reply().unwrap();
+            assert!(!reply.is_error() && values_in(&reply) == values, "{command}: {:.200}", flat(&reply));
+        }
+        assert_eq!(client.integer("DBSIZE"), 0);
+    }
+}
+
+#[test]
 fn a_reply_that_can_be_continued_ends_early() {
     let server = start("1mb");
     let client = &mut server.client();
@@ -127,12 +154,13 @@ fn a_reply_that_can_be_continued_ends_early() {
 
     let reader = &mut server.client();
     reader.ok("XGROUP CREATE {t}stream group 0");
+    assert_eq!(reader.integer("COPY {t}stream {t}other"), 1);
     let mut read = |rest: &str| reader.cmd(&format!("XREADGROUP GROUP group one {rest}"));
     assert_refused(&read("STREAMS {t}stream >"), "XREADGROUP");
-    // Only a later stream ends early.
-    assert_eq!(values_in(&read("COUNT 10 STREAMS {t}stream {t}stream > >")), 11);
-    assert_eq!([(); 4].map(|()| values_in(&read("COUNT 10 STREAMS {t}stream >"))), [10, 10, 9, 0]);
-    assert_eq!(values_in(&read("COUNT 11 STREAMS {t}stream {t}stream 0 0")), 12);
+    assert_refused(&read("COUNT 10 STREAMS {t}stream {t}other > >"), "XREADGROUP of two streams");
+    assert_eq!([(); 5].map(|()| values_in(&read("COUNT 10 STREAMS {t}stream >"))), [10, 10, 10, 10, 0]);
+    assert_eq!(values_in(&read("COUNT 5 STREAMS {t}stream {t}other 0 >")), 10);
+    assert_refused(&read("COUNT 10 STREAMS {t}stream {t}other 0 0"), "XREADGROUP of two streams' pending entries");
     assert_refused(&read("STREAMS {t}stream 0"), "XREADGROUP of pending entries");
     assert_refused(&read("CLAIM 0 STREAMS {t}stream >"), "XREADGROUP with CLAIM");
     assert_refused(&reader.cmd(&expand("XCLAIM {t}stream group two 0 | #-0")), "XCLAIM");
@@ -144,8 +172,17 @@ fn a_reply_that_can_be_continued_ends_early() {
 fn a_single_value_is_never_too_long() {
     let server = start("1mb");
     let (client, value) = (&mut server.client(), "v".repeat(3 << 20));
-    for (write, read) in [("SET a", "GET a"), ("HSET b f", "HGET b f"), ("RPUSH c", "LPOP c 1"), ("SADD d", "SPOP d")] {
-        let write = Vec::from_iter(write.split(' ').chain([&value[..]]));
+    for (write, read) in [
+        ("SET a $", "GET a"),
+        ("HSET b f $", "HGET b f"),
+        ("RPUSH c $", "LPOP c 1"),
+        ("SADD d $", "SPOP d"),
+        ("ZADD e 1 $", "ZPOPMIN e"),
+        ("ZADD f 1 $", "ZRANGE f 0 0 WITHSCORES"),
+        ("XADD g * large $ small 1", "XREVRANGE g + - COUNT 1"),
+        ("XADD h * large $ small 1", "XREAD COUNT 1 STREAMS h 0"),
+    ] {
+        let write = Vec::from_iter(write.split(' ').map(|word| if word == "$" { &value[..] } else { word }));
         assert!(!client.call(&write).is_error());
         assert_eq!(values_in(&client.cmd(read)), 1, "{read}");
         assert!(!client.call(&write).is_error());

@@ -52,6 +52,7 @@ impl groups::Commands for Commands {
         let ctx = CommandContext {
             client: self.client.clone(),
             services: Arc::clone(&self.services),
+            lookups: Arc::default(),
             settings: Arc::clone(&self.services.settings()),
             keyspace,
             protocol: Protocol::Resp2,

@@ -176,6 +176,7 @@ impl Commands {
         let ctx = CommandContext {
             client: leader.client.clone(),
             services: Arc::clone(services),
+            lookups: Arc::default(),
             settings: Arc::clone(&services.settings()),
             keyspace: Keyspace::DEFAULT,
             protocol: Protocol::Resp2,

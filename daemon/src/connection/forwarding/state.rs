@@ -256,7 +256,7 @@ impl Session {
     pub fn change_role(&mut self, server: Rc<ServerThread>) {
         let executor = &mut self.executor;
         (executor.ctx.client, executor.ctx.services) = (server.client.clone(), Arc::clone(&server.shared.services));
-        executor.batcher = Rc::clone(&server.batcher);
+        (executor.batcher, executor.ctx.lookups) = (Rc::clone(&server.batcher), Arc::clone(&server.lookups));
         self.server = server;
     }
 }

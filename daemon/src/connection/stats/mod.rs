@@ -44,8 +44,8 @@ macro_rules! counters {
         impl Sum {
             fn add(&mut self, shard: &ShardStats) {
                 $(self.$name += shard.$name.get();)*
-                self.hits += shard.lookups.hits.get();
-                self.misses += shard.lookups.misses.get();
+                self.hits += shard.lookups.total(true);
+                self.misses += shard.lookups.total(false);
             }
 
             fn since(self, base: Sum) -> Sum {
