@@ -1,4 +1,4 @@
-"""An election by a fenced lock under partitions, with each node and candidate in a network namespace.
+"""Clusters under partitions and broken links, with each node and candidate in a network namespace.
 
 scripts/backends.sh runs this in a new namespace, which holds the bridge between them.
 """
@@ -8,11 +8,13 @@ from __future__ import annotations
 import contextlib
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import corering
+import pytest
 
-from .backends import Server, cluster, until
+from .backends import Server, cluster, tool, until
 
 # It never asks whether it still leads, so only the fence stops it.
 CANDIDATE = """
@@ -36,31 +38,68 @@ def ip(*commands: str, wrapper: tuple[str, ...] = ()) -> None:
     subprocess.run([*wrapper, "ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
 
 
-def test_no_stale_leader_writes(tmp_path: Path) -> None:
-    assert not subprocess.check_output(["ip", "link", "show", "up"]), "this test needs a network namespace of its own"
+class Network(contextlib.ExitStack):
+    """Machines with the numbers `first` and up, on a bridge."""
+
+    def __init__(self, first: int) -> None:
+        super().__init__()
+        self.first = first
+        self.wrappers: dict[int, tuple[str, ...]] = {}
+
+    def spawn(self, *command: str) -> subprocess.Popen[bytes]:
+        process = self.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+        self.callback(process.kill)
+        return process
+
+    def host(self, number: int) -> str:
+        return f"10.57.0.{self.first + number + 1}"
+
+    def machine(self, number: int) -> tuple[str, ...]:
+        holder = self.spawn("unshare", "--net", "sh", "-c", "echo; exec sleep 3600")
+        assert holder.stdout is not None and holder.stdout.readline()
+        ip(f"link add port{self.first + number} up master hub type veth peer name eth0 netns {holder.pid}")
+        enter = self.wrappers[number] = ("nsenter", "--net", "--target", str(holder.pid))
+        ip("link set lo up", "link set eth0 up", f"address add {self.host(number)}/24 dev eth0", wrapper=enter)
+        return enter
+
+    def node(self, path: Path, *flags: str) -> Server:
+        number = int(path.name)
+        return Server(path, "--protected-mode", "no", *flags, host=self.host(number), wrapper=self.machine(number))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def bridges() -> None:
+    assert not subprocess.check_output(["ip", "link", "show", "up"]), "these tests need a network namespace of their own"
     ip("link set lo up", "link add hub up type bridge", "link add island up type bridge", "address add 10.57.0.100/24 dev hub")
-    with contextlib.ExitStack() as stack:
 
-        def spawn(*command: str) -> subprocess.Popen[bytes]:
-            process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
-            stack.callback(process.kill)
-            return process
 
-        def machine(number: int) -> tuple[str, ...]:
-            holder = spawn("unshare", "--net", "sh", "-c", "echo; exec sleep 3600")
-            assert holder.stdout is not None and holder.stdout.readline()
-            ip(f"link add port{number} up master hub type veth peer name eth0 netns {holder.pid}")
-            enter = ("nsenter", "--net", "--target", str(holder.pid))
-            ip("link set lo up", "link set eth0 up", f"address add 10.57.0.{number + 1}/24 dev eth0", wrapper=enter)
-            return enter
+@pytest.mark.parametrize("is_grown", [False, True])
+def test_a_broken_link_at_a_leader_is_only_a_pause(tmp_path: Path, is_grown: bool) -> None:
+    with Network(20 if is_grown else 10) as network:
+        nodes = network.enter_context(cluster(tmp_path, network.node))
+        for step in ("grow", "balance") if is_grown else ():
+            tool("cluster", step, "--url", f"redis://{nodes.nodes[0].address}")
+        leader = nodes.nodes.index(nodes.leader())
+        other = (leader + 1) % 3
+        db, keys = network.enter_context(corering.connect(nodes.url)), [b"%d" % key for key in range(30)]
+        db.update(dict.fromkeys(keys, b""))
+        for one, two in ((leader, other), (other, leader)):
+            ip(f"route add blackhole {network.host(two)}", wrapper=network.wrappers[one])
+        end = time.monotonic() + 15
+        while time.monotonic() < end:
+            assert db.multi_get(keys) == [b""] * len(keys)
+            time.sleep(0.1)
+        assert nodes.leader() is nodes.nodes[3 - leader - other]
+        assert [node.command("INCR", "n") for node in nodes.nodes] == [1, 2, 3]
 
-        def node(path: Path, *flags: str) -> Server:
-            number = int(path.name)
-            return Server(path, "--protected-mode", "no", *flags, host=f"10.57.0.{number + 1}", wrapper=machine(number))
 
-        nodes = stack.enter_context(cluster(tmp_path, node))
-        db = stack.enter_context(corering.connect(nodes.url))
-        candidates = [spawn(*machine(number), sys.executable, "-c", CANDIDATE, nodes.url, str(number)) for number in (3, 4)]
+def test_no_stale_leader_writes(tmp_path: Path) -> None:
+    with Network(0) as network:
+        nodes = network.enter_context(cluster(tmp_path, network.node))
+        db = network.enter_context(corering.connect(nodes.url))
+        candidates = [
+            network.spawn(*network.machine(number), sys.executable, "-c", CANDIDATE, nodes.url, str(number)) for number in (3, 4)
+        ]
 
         def log() -> list[tuple[int, ...]]:
             assert all(candidate.poll() is None for candidate in candidates)

@@ -1,4 +1,4 @@
-//! Broken links between two other nodes, learned from their health checks. With several groups, the
+//! Broken links between running nodes, learned from their health checks. With several groups, the
 //! balancer learns them from the nodes' reports instead.
 
 use std::collections::BTreeMap;
@@ -7,29 +7,64 @@ use std::time::{Duration, Instant};
 use corering_engine::runtime::peers::NodeId;
 
 /// Nodes notice at different times that another one has stopped or returned.
-const BROKEN_AFTER: Duration = Duration::from_secs(5);
+pub const BROKEN_AFTER: Duration = Duration::from_secs(5);
 
-/// The nodes that a peer cannot reach although this node can, and since when.
+/// Some nodes, each with the time since which it is one of them.
 #[derive(Clone, Default)]
-pub struct MissedNodes(BTreeMap<NodeId, Instant>);
+struct NodesSince(BTreeMap<NodeId, Instant>);
 
-impl MissedNodes {
-    pub fn update(&mut self, missed: impl IntoIterator<Item = NodeId>, now: Instant) {
-        self.0 = missed.into_iter().map(|node| (node, self.0.get(&node).copied().unwrap_or(now))).collect();
+impl NodesSince {
+    fn update(&mut self, nodes: &[NodeId], except: &[NodeId], now: Instant) {
+        let nodes = nodes.iter().filter(|node| !except.contains(node));
+        self.0 = nodes.map(|node| (*node, self.0.get(node).copied().unwrap_or(now))).collect();
+    }
+
+    fn lasting(&self, now: Instant) -> impl Iterator<Item = NodeId> {
+        self.0.iter().filter(move |(_, since)| now >= **since + BROKEN_AFTER).map(|(node, _)| *node)
+    }
+}
+
+/// How the links of a peer differ from those of this node.
+#[derive(Clone, Default)]
+pub struct PeerLinks {
+    /// The nodes that the peer cannot reach although this node can.
+    missed: NodesSince,
+    /// The nodes that the peer reaches although this node cannot.
+    reached: NodesSince,
+}
+
+impl PeerLinks {
+    pub fn update(&mut self, unreachable_there: &[NodeId], unreachable_here: &[NodeId], now: Instant) {
+        self.missed.update(unreachable_there, unreachable_here, now);
+        self.reached.update(unreachable_here, unreachable_there, now);
     }
 }
 
 /// The broken links between these voters, each with its lower node first.
-pub fn between(voters: &BTreeMap<NodeId, MissedNodes>, now: Instant) -> Vec<(NodeId, NodeId)> {
+pub fn between(voters: &BTreeMap<NodeId, PeerLinks>, now: Instant) -> Vec<(NodeId, NodeId)> {
     let mut links = Vec::new();
-    for (voter, missed) in voters {
-        let lasting =
-            missed.0.iter().filter(|(node, since)| voters.contains_key(node) && now >= **since + BROKEN_AFTER);
-        links.extend(lasting.map(|(node, _)| (*voter.min(node), *voter.max(node))));
+    for (voter, PeerLinks { missed, .. }) in voters {
+        let lasting = missed.lasting(now).filter(|node| voters.contains_key(node));
+        links.extend(lasting.map(|node| (node.min(*voter), node.max(*voter))));
     }
     links.sort_unstable();
     links.dedup();
     links
+}
+
+/// If the leader is at a broken link: the peers that are at none, and so could serve the clients of
+/// all nodes. `peers` are those that the leader reaches.
+pub fn better_leaders(leader: NodeId, peers: &BTreeMap<NodeId, PeerLinks>, now: Instant) -> Vec<NodeId> {
+    let cut_off = Vec::from_iter(peers.values().flat_map(|links| links.reached.lasting(now)));
+    if cut_off.is_empty() && peers.values().all(|links| links.missed.lasting(now).all(|node| node != leader)) {
+        return Vec::new();
+    }
+    let is_at_none = |(peer, links): &(&NodeId, &PeerLinks)| {
+        links.missed.0.is_empty()
+            && cut_off.iter().all(|node| links.reached.0.contains_key(node))
+            && peers.values().all(|other| !other.missed.0.contains_key(peer))
+    };
+    peers.iter().filter(is_at_none).map(|(peer, _)| *peer).collect()
 }
 
 #[cfg(test)]
@@ -39,7 +74,7 @@ mod tests {
     #[test]
     fn a_link_is_broken_while_one_voter_has_missed_another_for_long() {
         let (start, [one, two, learner]) = (Instant::now(), [1, 2, 3].map(NodeId));
-        let mut voters = BTreeMap::from([one, two].map(|node| (node, MissedNodes::default())));
+        let mut voters = BTreeMap::from([one, two].map(|node| (node, PeerLinks::default())));
         for (seconds, reporter, missed, links) in [
             (0, two, vec![one, learner], vec![]),
             (4, two, vec![one, learner], vec![]),
@@ -50,8 +85,28 @@ mod tests {
             (13, two, vec![one], vec![]),
         ] {
             let now = start + Duration::from_secs(seconds);
-            voters.get_mut(&reporter).unwrap().update(missed, now);
+            voters.get_mut(&reporter).unwrap().update(&missed, &[], now);
             assert_eq!(between(&voters, now), links, "after {seconds} s");
+        }
+    }
+
+    #[test]
+    fn a_leader_at_a_broken_link_makes_way_only_for_a_node_at_none() {
+        let (start, [leader, one, two]) = (Instant::now(), [0, 1, 2].map(NodeId));
+        for (case, unreachable_here, reports, better) in [
+            ("whole", vec![], vec![(one, vec![]), (two, vec![])], vec![]),
+            ("a stopped node", vec![one], vec![(two, vec![one])], vec![]),
+            ("between the others", vec![], vec![(one, vec![two]), (two, vec![one])], vec![]),
+            ("from the leader", vec![one], vec![(two, vec![])], vec![two]),
+            ("to the leader", vec![], vec![(one, vec![leader]), (two, vec![])], vec![two]),
+            ("to all", vec![], vec![(one, vec![leader, two]), (two, vec![])], vec![]),
+        ] {
+            let mut peers = BTreeMap::<NodeId, PeerLinks>::new();
+            for (peer, unreachable_there) in reports {
+                peers.entry(peer).or_default().update(&unreachable_there, &unreachable_here, start);
+            }
+            assert_eq!(better_leaders(leader, &peers, start + BROKEN_AFTER / 2), [], "{case}");
+            assert_eq!(better_leaders(leader, &peers, start + BROKEN_AFTER), better, "{case}");
         }
     }
 }

@@ -84,10 +84,11 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| peer.damaged_groups = damaged.into_iter().map(GroupId).collect());
     peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
     peers.update_peer(from, |peer| peer.makes_backups = message["makes_backups"] == true);
-    let (missed, missed_here) = (message["unreachable"].as_array().into_iter().flatten(), unreachable_nodes(node));
-    let missed = missed.filter_map(|number| Some(NodeId(number.as_u64()?.try_into().ok()?)));
-    let missed = missed.filter(|number| !missed_here.contains(number));
-    peers.update_peer(from, |peer| peer.missed.update(missed, Instant::now()));
+    // Older releases send no such list.
+    if let Ok(there) = serde_json::from_value::<Vec<u16>>(message["unreachable"].clone()) {
+        let (there, here) = (Vec::from_iter(there.into_iter().map(NodeId)), unreachable_nodes(node));
+        peers.update_peer(from, |peer| peer.links.update(&there, &here, Instant::now()));
+    }
     let seen = message["others"].as_array().into_iter().flatten().filter_map(NodeInfo::from_json);
     let known = peers.others();
     for seen in seen.filter(|seen| {

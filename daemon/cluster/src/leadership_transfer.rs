@@ -6,13 +6,13 @@
 
 use std::cmp::Reverse;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use corering_engine::raft::{Member, RaftGroup as _, RaftStatus, ReplicaId};
 
-use super::members;
 use super::node::Node;
 use super::node_info::is_drained;
+use super::{broken_links, members};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 pub const ALREADY_THE_LEADER: &str = "that node is already the leader";
@@ -36,6 +36,19 @@ pub fn best_successor(status: &RaftStatus, failover: Duration) -> Option<&Member
             Reverse(members::since_last_contact(status, member.id)),
         )
     })
+}
+
+/// A voter that the clients of all nodes can reach, if this node leads the only group and some cannot reach it.
+pub(super) fn successor_at_broken_link(node: &Node, status: &RaftStatus) -> Option<ReplicaId> {
+    let own = members::own_member(status).filter(|own| status.leader == Some(own.id) && !node.groups.is_grown())?;
+    let peers = node.peers.others().into_iter().filter_map(|(number, info)| {
+        let peer = node.peers.peer(&info.key);
+        peer.unreachable.is_none().then_some((number?, peer.links))
+    });
+    let better = broken_links::better_leaders(own.node, &peers.collect(), Instant::now());
+    let is_ready = |member: &Member| node.groups.root.unready(status).iter().all(|(id, _)| *id != member.id);
+    let mut able = candidates(status, node.failover).filter(|member| better.contains(&member.node));
+    able.find(|member| !is_drained(member) && is_ready(member)).map(|member| member.id)
 }
 
 /// Starts a leadership transfer to the named node.

@@ -1,5 +1,5 @@
-//! The cluster monitor: runs the health checks, and logs each problem when it starts and when it
-//! ends.
+//! The cluster monitor: runs the health checks, acts on them, and logs each problem when it starts and
+//! when it ends.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -13,10 +13,11 @@ use corering_exec::exit::Failure;
 use corering_groups::GroupId;
 
 use super::access::Protection;
+use super::broken_links::BROKEN_AFTER;
 use super::node::Node;
 use super::node_info::NodeInfo;
 use super::tls::Fingerprint;
-use super::{groups, health, members};
+use super::{groups, health, leadership_transfer, members};
 
 const TICK: Duration = Duration::from_millis(100);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -74,6 +75,7 @@ struct ClusterMonitor {
     checks: HashMap<Option<Fingerprint>, (Instant, JoinHandle<()>)>,
     problems: BTreeMap<(NodeId, ProblemKind), Instant>,
     last_warning: Option<Instant>,
+    last_transfer: Option<Instant>,
     leader: Option<(NodeId, Term)>,
     /// When the leader was lost, and whether that was logged.
     leaderless: Option<(Instant, bool)>,
@@ -94,6 +96,7 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
         checks: HashMap::new(),
         problems: BTreeMap::new(),
         last_warning: None,
+        last_transfer: None,
         leader: None,
         leaderless: None,
         leaderless_groups: BTreeMap::new(),
@@ -109,6 +112,7 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
             monitor.log_problems(&status);
             monitor.log_leader(&status);
             monitor.log_groups();
+            monitor.leave_broken_link(&status);
             groups::root_voters::improve(&monitor.node);
             thread::sleep(TICK);
         }
@@ -161,6 +165,18 @@ impl ClusterMonitor {
         match thread::Builder::new().name("corering-check".to_owned()).spawn(move || check(&node)) {
             Ok(thread) => drop(self.checks.insert(peer_key, (Instant::now(), thread))),
             Err(error) => tracing::warn!(%error, "cannot start a health check thread"),
+        }
+    }
+
+    fn leave_broken_link(&mut self, status: &RaftStatus) {
+        if self.last_transfer.is_none_or(|last| last.elapsed() > 2 * BROKEN_AFTER)
+            && let Some(successor) = leadership_transfer::successor_at_broken_link(&self.node, status)
+        {
+            self.last_transfer = Some(Instant::now());
+            match leadership_transfer::start(&self.node, successor) {
+                Ok(()) => tracing::warn!("transferring the leadership, because a link of this node is broken"),
+                Err(error) => tracing::warn!("{error}"),
+            }
         }
     }
 

@@ -326,8 +326,8 @@ impl Node {
     pub(crate) fn broken_links(&self, status: &RaftStatus) -> Vec<(NodeId, NodeId)> {
         let responds = |member: &&Member| member.id != status.id && !members::is_unresponsive(status, member);
         let voters = status.members.iter().filter(|member| member.is_voter).filter(responds);
-        let missed = |member: &Member| Some((member.node, self.peers.peer(&NodeInfo::from_member(member)?.key).missed));
-        super::broken_links::between(&voters.filter_map(missed).collect(), Instant::now())
+        let links = |member: &Member| Some((member.node, self.peers.peer(&NodeInfo::from_member(member)?.key).links));
+        super::broken_links::between(&voters.filter_map(links).collect(), Instant::now())
     }
 
     /// Records that the replica must be rebuilt, and which nodes to ask for the snapshot.

@@ -62,7 +62,7 @@ pub struct PeerState {
     pub run: Option<u64>,
     /// Why the last health check failed.
     pub unreachable: Option<String>,
-    pub(crate) missed: super::broken_links::MissedNodes,
+    pub(crate) links: super::broken_links::PeerLinks,
 }
 
 pub struct PeerDirectory {
