@@ -29,7 +29,7 @@ pub struct ServerThread {
 
 impl ServerThread {
     pub fn new(shared: Arc<Shared>, local: Local) -> ServerThread {
-        let lookups = shared.stats.shard(local.shard).map(|stats| Arc::clone(&stats.lookups)).unwrap_or_default();
+        let lookups = shared.stats.lookups(local.shard);
         let services = Arc::clone(&shared.services);
         ServerThread {
             now_ms: Cell::new(services.monotonic_ms()),

@@ -10,13 +10,12 @@ use corering_connect::groups::pieces::{self, Pieces};
 use corering_engine::options::BATCH_BYTES_MAX;
 use corering_engine::prepared::Prepare;
 use corering_engine::runtime::{Executor, LocalFuture};
-use corering_engine::{Error, Expiry, Keys, Keyspace, Pending, SessionKey};
+use corering_engine::{Error, Expiry, Keys, Keyspace, Pending, SessionKey, ShardId};
 use corering_exec::attempt::{AttemptResult, ScriptAttempt};
 use corering_exec::cell::Response;
 use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::events::RelayedEvent;
-use corering_exec::services::KeyspaceServices;
 use corering_exec::watched::WatchedKey;
 use corering_groups::{CallError, CallResult, Draft, Footprint, GroupId, Leader, Participant, Transaction};
 use corering_resp::{Protocol, Request};
@@ -27,6 +26,7 @@ use crate::command::{cache_rules, run, table};
 use crate::connection::forwarding::batch::Requests;
 use crate::connection::forwarding::groups::id_offset;
 use crate::connection::forwarding::wire::{Wire, wire_struct};
+use crate::connection::shared::Shared;
 
 /// A command waits for the resolve of an earlier transaction on its keys, in pauses that grow by this
 /// step: 21 ms in all.
@@ -172,11 +172,12 @@ pub struct Commands {
 }
 
 impl Commands {
-    pub fn new(leader: &Arc<Leader>, services: &Arc<KeyspaceServices>) -> Commands {
+    pub fn new(leader: &Arc<Leader>, shared: &Shared) -> Commands {
+        let services = &shared.services;
         let ctx = CommandContext {
             client: leader.client.clone(),
             services: Arc::clone(services),
-            lookups: Arc::default(),
+            lookups: shared.stats.lookups(ShardId(0)),
             settings: Arc::clone(&services.settings()),
             keyspace: Keyspace::DEFAULT,
             protocol: Protocol::Resp2,

@@ -123,6 +123,10 @@ impl Stats {
         self.shards.get(shard.index()).map(|stats| &**stats)
     }
 
+    pub fn lookups(&self, shard: ShardId) -> Arc<Lookups> {
+        self.shard(shard).map(|stats| Arc::clone(&stats.lookups)).unwrap_or_default()
+    }
+
     /// Totals since the start, ignoring resets.
     pub fn total(&self) -> Sum {
         let mut sum = Sum::default();

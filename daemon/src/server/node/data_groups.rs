@@ -51,8 +51,8 @@ impl GroupService for DataGroups {
         }
         let shared = Arc::new(self.threads.shared.for_group(leader, host));
         shared.services.configure_eviction(&leader.client);
-        leader.participant.get_or_init(|| library::start(&shared, Commands::new(leader, &shared.services)));
-        leader.key_waits.get_or_init(|| Box::new(Polls::new(&Commands::new(leader, &shared.services))));
+        leader.participant.get_or_init(|| library::start(&shared, Commands::new(leader, &shared)));
+        leader.key_waits.get_or_init(|| Box::new(Polls::new(&Commands::new(leader, &shared))));
         let lock_sessions = Arc::clone(&shared.lock_sessions);
         leader.client.on_lock_lost(move |lost| lock_sessions.notify_lock_lost(lost));
         self.threads.set_group_role(leader.group, Some(&shared));
