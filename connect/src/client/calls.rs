@@ -13,6 +13,9 @@ use crate::{Error, Result};
 
 pub type Callback = Box<dyn FnOnce(Result<Vec<u8>>) + Send>;
 
+/// A server that fails a call sooner than this has not waited for a group, and would fail it again.
+const GROUP_WAIT_MIN: Duration = Duration::from_secs(4);
+
 pub struct Entry {
     pub request: Vec<u8>,
     pub effect: Effect,
@@ -31,6 +34,16 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Whether to send the call again, after the server has waited in vain for a group and done nothing. An
+    /// equal wait must fit into the time left, or the outcome of a write would become unknown.
+    pub fn may_wait_again(&self, now: Instant, timeout: Duration) -> bool {
+        let waited = now - self.sent.unwrap_or(now);
+        self.changed_object.is_none()
+            && waited >= GROUP_WAIT_MIN
+            && now + waited - self.started < timeout
+            && self.deadline.is_none_or(|deadline| now + waited < deadline)
+    }
+
     pub fn send(&mut self, id: u64, link: &mut Link, now: Instant) {
         let ms = |time: Duration| time.as_micros().div_ceil(1000) as u64;
         let header = Header {

@@ -26,6 +26,7 @@ use crate::engine::runtime::Clock;
 use crate::engine::runtime::host::SystemClock;
 use crate::engine::slots::SLOTS;
 use crate::engine::wire::Wire;
+use crate::groups::is_unavailable;
 use crate::protocol::{Effect, Header, ReplyFrame, Request, Welcome};
 use crate::signals::without_signals;
 use crate::status::corering_status::*;
@@ -446,9 +447,15 @@ impl Channel {
     fn dispatch(&self, state: &mut State, bytes: &[u8], now: Instant) -> Result<()> {
         let Ok(link) = &mut state.link else { return Ok(()) };
         link.feed(bytes, now)?;
-        let mut rest = &link.input[..];
+        let (mut rest, mut repeated) = (&link.input[..], Vec::new());
         while let Some(ReplyFrame { id, wall_ms, result }) = ReplyFrame::take(&mut rest)? {
             self.replies.fetch_add(1, Relaxed);
+            if result.as_ref().is_err_and(|error| error.status == CORERING_ERROR_DISCONNECTED && is_unavailable(error))
+                && state.calls.open.get(&id).is_some_and(|entry| entry.may_wait_again(now, self.dialer.options.timeout))
+            {
+                repeated.push(id);
+                continue;
+            }
             if let (Some(entry @ Entry { names_keyspace: true, .. }), Ok(reply)) = (state.calls.open.get(&id), &result)
             {
                 self.dialer.keyspaces.record(&entry.request, reply);
@@ -458,6 +465,12 @@ impl Channel {
             }
         }
         link.input.drain(..link.input.len() - rest.len());
+        for id in repeated {
+            if let Some(entry) = state.calls.open.get_mut(&id) {
+                entry.sent = None;
+                entry.send(id, link, now);
+            }
+        }
         if link.input.is_empty() {
             link.input.shrink_to(READ_BYTES);
         }
