@@ -282,3 +282,23 @@ def test_a_write_in_another_loop_is_refused_before_it_is_made(db: corering.Datab
         assert b"n" not in db and db.queues() == []
 
     run(db, test)
+
+
+@pytest.mark.parametrize("method", ["scan", "keys", "values"])
+def test_an_iterator_goes_on_after_cancelled_steps(db: corering.Database, method: str) -> None:
+    async def main() -> None:
+        async with aio.AsyncDatabase(db) as adb:
+            entries, found, cancelled = getattr(adb, method)().__aiter__(), [], 0
+            while True:
+                step = asyncio.ensure_future(entries.__anext__())
+                await asyncio.sleep(0)
+                cancelled += step.cancel()
+                await asyncio.wait([step])
+                try:
+                    found.append(await entries.__anext__() if step.cancelled() else step.result())
+                except StopAsyncIteration:
+                    break
+            assert cancelled > 1 and found == list(getattr(db, method)())
+
+    db.update({b"%04d" % key: b"%d" % key for key in range(3000)})
+    asyncio.run(main())

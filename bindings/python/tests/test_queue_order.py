@@ -97,3 +97,25 @@ def test_close_lets_the_writes_of_cancelled_tasks_take_effect(tmp_path: Path) ->
     asyncio.run(main())
     with corering.open(tmp_path / "db") as db:
         assert len(db) == 400
+
+
+@pytest.mark.parametrize("retry", ["aflush", "end of block"])
+@pytest.mark.parametrize("cancelled", ["waiting for room", "in flight", "failing"])
+def test_a_batch_whose_flush_was_cancelled_is_committed_once(db: corering.Database, cancelled: str, retry: str) -> None:
+    async def main() -> None:
+        async with aio.AsyncDatabase(db, capacity=1) as adb, adb.batch() as batch:
+            await adb.put(b"n", b"text" if cancelled == "failing" else b"0")
+            batch.incr(b"n")
+            ahead = [asyncio.ensure_future(adb.put(b"k", b"")) for _ in range(9 if cancelled == "waiting for room" else 0)]
+            flush = asyncio.ensure_future(batch.aflush())
+            await asyncio.sleep(0)
+            assert flush.cancel()
+            await asyncio.gather(flush, *ahead, return_exceptions=True)
+            if cancelled == "failing":
+                await adb.put(b"n", b"0")
+            batch.incr(b"n", 10)
+            if retry == "aflush":
+                await batch.aflush()
+
+    asyncio.run(main())
+    assert db[b"n"] == b"11"

@@ -210,11 +210,11 @@ class AsyncDatabase(Completions):
 
     def keys(self, prefix: Optional[BytesLike] = None, *, keyspace: KeyspaceLike = 0, **range_: Unpack[Selection]) -> AsyncIterator[bytes]:
         """Like `Database.keys`, for `async for`."""
-        return (entry.key async for entry in self.scan(prefix, keyspace=keyspace, keys_only=True, **range_))
+        return self.scan(prefix, keyspace=keyspace, keys_only=True, **range_)._each(lambda entry: entry.key)
 
     def values(self) -> AsyncIterator[bytes]:
         """All values of keyspace 0, in the order of their keys."""
-        return (entry.value async for entry in self.scan())
+        return self.scan()._each(lambda entry: entry.value)
 
     def items(self) -> AsyncScan:
         """All entries of keyspace 0, in the order of their keys."""
@@ -422,8 +422,17 @@ class AsyncDatabase(Completions):
     ) -> int:
         guards = [*guard_list(batch._guard), *guard_list(guard)]
         options = write_options(None, None, batch._durability if durability is None else durability, 0, guards or None)
-        with batch._committing(writes):
-            done = await self._submit(lambda at: int(lib.corering_queue_submit_batch(self._queue, writes.raw, options, at)))
+        batch._warn_if_repeated(writes)
+        is_first = batch._uncommitted is None
+        _, outcome = await self._begin_in_turn(lambda at: int(lib.corering_queue_submit_batch(self._queue, writes.raw, options, at)))
+        with batch._committing():
+            try:
+                done = await asyncio.shield(outcome)
+            except asyncio.CancelledError:
+                batch._cancelled = (outcome, is_first) if batch._in_block else None
+                raise
+            if done.error is not None:
+                raise done.error
         resolve(writes.updates, done.value)
         batch.version = done.version
         return done.version

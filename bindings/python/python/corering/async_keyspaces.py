@@ -79,7 +79,7 @@ class AsyncKeyspace(NamedKeyspace):
 
     def values(self) -> AsyncIterator[bytes]:
         """All values, in the order of their keys."""
-        return (entry.value async for entry in self.scan())
+        return self.scan()._each(lambda entry: entry.value)
 
     def items(self) -> AsyncScan:
         """All entries, in the order of their keys."""

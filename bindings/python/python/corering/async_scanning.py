@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import contextlib
+import functools
+from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar
 
 from .scanning import E, Scan
@@ -33,15 +35,11 @@ class AsyncScan(Starting[Scan[E]]):
         scan: Scan[E] = await self._start(self._make)
         return scan
 
-    async def __aiter__(self) -> AsyncIterator[E]:
-        scan = await self._scan()
-        cursor = AsyncCursor(scan, self._start)
-        try:
-            while await cursor._in_thread(scan._fill):
-                for entry in scan._ready:
-                    yield entry
-        finally:
-            cursor._close()
+    def __aiter__(self) -> AsyncIterator[E]:
+        return _Entries(self._make, self._start, None)
+
+    def _each(self, select: Callable[[E], T]) -> AsyncIterator[T]:
+        return _Entries(self._make, self._start, select)
 
     async def __aenter__(self) -> AsyncCursor[E]:
         self._cursor: AsyncCursor[E] = AsyncCursor(await self._scan(), self._start)
@@ -49,6 +47,39 @@ class AsyncScan(Starting[Scan[E]]):
 
     async def __aexit__(self, *_: object) -> None:
         self._cursor._close()
+
+
+class _Entries(AsyncIterator[T]):
+    """The iterator of `async for`. A generator would end at a cancelled step, as if it were complete."""
+
+    def __init__(
+        self, make: Callable[[], Scan[E]], start: Callable[[Callable[[], Any]], asyncio.Future[Any]], select: Optional[Callable[[E], T]]
+    ) -> None:
+        self._pages = _pages(make, select)
+        self._start = start
+        self._ready: Iterator[T] = iter(())
+        #: Reads the next page, and outlives a cancelled step.
+        self._reading: Optional[asyncio.Future[Optional[Iterator[T]]]] = None
+
+    async def __anext__(self) -> T:
+        while (entry := next(self._ready, None)) is None:
+            reading = self._reading = self._reading or self._start(functools.partial(next, self._pages, None))
+            await asyncio.wait([reading])
+            # The end and an error are final.
+            if (page := reading.result()) is None:
+                raise StopAsyncIteration
+            self._ready, self._reading = page, None
+        return entry
+
+    async def aclose(self) -> None:
+        """The scan closes once no thread reads from it."""
+        self._pages, self._ready, self._reading = iter(()), iter(()), None
+
+
+def _pages(make: Callable[[], Scan[E]], select: Optional[Callable[[E], Any]]) -> Iterator[Iterator[Any]]:
+    with contextlib.closing(make()) as scan:
+        while scan._fill():
+            yield scan._ready if select is None else map(select, scan._ready)
 
 
 class AsyncCursor(AsyncIterator[E]):

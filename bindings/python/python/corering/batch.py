@@ -6,10 +6,10 @@ import contextlib
 import datetime
 from collections.abc import Iterator
 from types import TracebackType
-from typing import Any, Optional
+from typing import TYPE_CHECKING, Any, Optional
 
 from ._native import ffi, lib
-from .errors import Error, check
+from .errors import Error, OutcomeUnknownError, check
 from .locks import Session
 from .settings import (
     Buffer,
@@ -25,6 +25,11 @@ from .settings import (
 )
 from .updates import Deferred, Updates, buffering_function, resolve, take_results
 from .warning import warn
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from .operations import Result
 
 
 class Writes:
@@ -76,6 +81,10 @@ class Batch(Updates):
         self._in_block = False
         #: After a commit within a block: a second batch with the writes that were added since.
         self._uncommitted: Optional[Writes] = None
+        #: A commit within the block may or may not have taken effect.
+        self._is_in_doubt = False
+        #: A commit within the block whose task was cancelled, and whether it had all earlier writes.
+        self._cancelled: Optional[tuple[asyncio.Future[Result], bool]] = None
 
     def put(
         self,
@@ -129,7 +138,8 @@ class Batch(Updates):
         """Discards all writes in the batch."""
         check(lib.corering_batch_clear(self._batch.raw))
         self._batch.updates = []
-        self._uncommitted = None
+        self._uncommitted = self._cancelled = None
+        self._is_in_doubt = False
 
     def commit(self) -> int:
         """Commits all writes atomically and returns the commit version. The batch keeps its writes,
@@ -138,10 +148,18 @@ class Batch(Updates):
         return self._commit(self._batch)
 
     def flush(self) -> int:
-        """Commits what the end of the block would, empties the batch, and returns the commit version."""
-        version = self._commit(self._pending())
+        """Commits what the end of the block would, empties the batch, and returns the commit version.
+        In a block, after a commit with an unknown outcome, it raises until a `commit` or a `clear`.
+        """
+        version = self._commit(self._unflushed())
         self.clear()
         return version
+
+    def _unflushed(self) -> Writes:
+        if self._is_in_doubt:
+            message = "an earlier commit of this batch may or may not have taken effect: commit() repeats its writes, and clear() drops them"
+            raise OutcomeUnknownError(message, lib.CORERING_ERROR_OUTCOME_UNKNOWN)
+        return self._pending()
 
     def _pending(self) -> Writes:
         return self._batch if self._uncommitted is None else self._uncommitted
@@ -149,32 +167,37 @@ class Batch(Updates):
     def _commit(self, writes: Writes) -> int:
         version, results = ffi.new("uint64_t *"), ffi.new("corering_value *")
         options = write_options(None, None, self._durability, 0, self._guard)
-        with self._committing(writes):
+        self._warn_if_repeated(writes)
+        with self._committing():
             self._check(lib.corering_batch_commit_results(writes.raw, options, version, results))
         resolve(writes.updates, take_results(results))
         self.version = int(version[0])
         return self.version
 
+    def _warn_if_repeated(self, writes: Writes) -> None:
+        if len(writes.updates) > len(self._pending().updates):
+            warn("this commit repeats the increments and other updates of an earlier one; to commit a batch in parts, use flush()")
+
     @contextlib.contextmanager
-    def _committing(self, writes: Writes) -> Iterator[None]:
+    def _committing(self) -> Iterator[None]:
         """Wraps a commit, so that the end of the block repeats it only if it is known to have
         failed.
         """
-        before = self._uncommitted
-        if len(writes.updates) > len(self._pending().updates):
-            warn("this commit repeats the increments and other updates of an earlier one; to commit a batch in parts, use flush()")
+        before = self._uncommitted, self._is_in_doubt
         if self._in_block:
-            self._uncommitted = Writes(self._db)
+            self._uncommitted, self._is_in_doubt = Writes(self._db), True
         try:
             yield
         except Error as error:
             if not error.may_have_committed:
-                self._uncommitted = before
+                self._uncommitted, self._is_in_doubt = before
             raise
+        self._is_in_doubt, self._cancelled = False, None
 
     def _leave_block(self) -> Optional[Writes]:
         """The writes that are still to be committed, or None."""
         uncommitted, self._uncommitted, self._in_block = self._uncommitted, None, False
+        self._is_in_doubt, self._cancelled = False, None
         writes = self._batch if uncommitted is None else uncommitted
         return writes if len(writes) or (uncommitted is None and self.version is None) else None
 

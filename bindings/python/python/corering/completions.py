@@ -126,8 +126,7 @@ class Completions:
         return await self._submit(lambda at: self._send(operation, options, at))
 
     async def _submit(self, send: Callable[[int], int]) -> Result:
-        self._check_usable()
-        at, outcome = await self._admission.enter(lambda: self._try_begin(send))
+        at, outcome = await self._begin_in_turn(send)
         try:
             done = await outcome
         except asyncio.CancelledError:
@@ -177,6 +176,11 @@ class Completions:
         if done.error is not None:
             raise done.error
         return done
+
+    def _begin_in_turn(self, send: Callable[[int], int]) -> Awaitable[tuple[int, asyncio.Future[Result]]]:
+        """Submits a request once the queue has a free slot."""
+        self._check_usable()
+        return self._admission.enter(lambda: self._try_begin(send))
 
     async def _begin(self, send: Callable[[int], int]) -> tuple[int, asyncio.Future[Result]]:
         """Submits a wait, which needs no slot."""

@@ -49,9 +49,22 @@ class AsyncBatch(Batch):
 
     async def aflush(self) -> int:
         """Like `flush`, without blocking the loop."""
-        version = await self._async_db._commit(self, self._pending())
+        await self._await_cancelled_commit()
+        version = await self._async_db._commit(self, self._unflushed())
         self.clear()
         return version
+
+    async def _await_cancelled_commit(self) -> None:
+        """The block counts the writes of such a commit as committed, so it must learn of a failure."""
+        if self._cancelled is None:
+            return
+        outcome, is_first = self._cancelled
+        error = (await asyncio.shield(outcome)).error
+        if error is not None:
+            if error.may_have_committed or not is_first:
+                raise error
+            self._uncommitted = None
+        self._is_in_doubt, self._cancelled = False, None
 
     async def __aenter__(self) -> AsyncBatch:
         self._in_block = True
@@ -60,7 +73,11 @@ class AsyncBatch(Batch):
     async def __aexit__(
         self, kind: Optional[type[BaseException]], error: Optional[BaseException], trace: Optional[TracebackType]
     ) -> None:
-        writes = self._leave_block()
+        try:
+            if kind is None:
+                await self._await_cancelled_commit()
+        finally:
+            writes = self._leave_block()
         if kind is None and writes is not None:
             await self._async_db._commit(self, writes)
 
