@@ -55,9 +55,9 @@ pub(crate) use message;
 /// Precedes the cluster's id, in hexadecimal, in the reply to `CALLS`. A client of an earlier release
 /// ignores this word, because it is not an address.
 pub const CLUSTER_ID: &str = "cluster=";
-/// The same for the id of a single server's database.
+/// The same for the id of the database of a single server, or of a node's replica of the root group.
 pub const DATABASE_ID: &str = "database=";
-/// The same for a random id of that server's process, for the last commit that it found at its start, and
+/// The same for a random id of a single server's process, for the last commit that it found at its start, and
 /// for the number after which its own commits begin.
 pub const RUN_ID: &str = "run=";
 pub const RECOVERED: &str = "recovered=";

@@ -19,7 +19,7 @@ import corering.aio
 import pytest
 from corering.recipes import Mirror
 
-from .backends import Server, cluster, grown, tool, until
+from .backends import Server, cluster, free_port, grown, tool, until
 
 
 @pytest.fixture
@@ -276,7 +276,8 @@ def test_a_watch_outlasts_a_restart_but_ends_at_another_database(server: Server)
 
 @pytest.mark.parametrize("copy_is_closed", [False, True])
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_watch_ends_at_an_earlier_copy(server: Server, tmp_path: Path, copy_is_closed: bool, is_killed: bool) -> None:
+@pytest.mark.parametrize("case", ["an event is lost", "and the copy is written", "the snapshot is lost"])
+def test_a_watch_ends_at_an_earlier_copy(server: Server, tmp_path: Path, copy_is_closed: bool, is_killed: bool, case: str) -> None:
     def stop(is_clean: bool) -> None:
         server.process.send_signal(signal.SIGTERM if is_clean else signal.SIGKILL)
         server.process.wait()
@@ -287,10 +288,16 @@ def test_a_watch_ends_at_an_earlier_copy(server: Server, tmp_path: Path, copy_is
     server.start()
     stop(not is_killed)
     server.start()
+    server.command("SET", "lost", "")
     with corering.connect(server.url) as db, db.watch(prefix=b"") as watch, Mirror(db, b"") as mirror:
-        db[b"lost"] = b""
-        assert watch.next(30) and mirror.next(30)
+        if case != "the snapshot is lost":
+            db[b"lost"] = b""
+            assert watch.next(30) and mirror.next(30)
         server.close()
+        if case == "and the copy is written":
+            with corering.open(tmp_path / "copy") as copy:
+                for _ in range(5):
+                    copy[b"kept"] = b"again"
         (tmp_path / "copy").rename(server.path)
         server.start()
         db[b"new"] = b""
@@ -299,15 +306,61 @@ def test_a_watch_ends_at_an_earlier_copy(server: Server, tmp_path: Path, copy_is
         assert mirror.next(30) and sorted(mirror.entries) == [b"kept", b"new"]
 
 
-def test_a_handle_does_not_move_to_another_single_server(server: Server, tmp_path: Path) -> None:
-    with contextlib.closing(Server(tmp_path / "other")) as other, corering.connect(f"{server.url},{other.address}") as db:
-        db[b"k"] = b"v"
-        used, unused = (server, other) if server.command("DBSIZE") else (other, server)
-        used.kill()
-        with corering.deadline(1), pytest.raises(corering.DisconnectedError, match="another database"):
-            db.get(b"k")
-        used.start()
-        assert db[b"k"] == b"v" and unused.command("DBSIZE") == 0
+def test_a_watch_outlasts_a_restart_after_any_kind_of_change(server: Server) -> None:
+    with corering.connect(server.url) as db, db.watch(prefix=b"k") as watch:
+        changes: list[Callable[[], object]] = [
+            lambda: db.update({b"k%d" % key: b"" for key in range(9)}),
+            lambda: db.delete_range(b"k"),
+            lambda: server.command("RPUSH", "klist", *range(9000)),
+            lambda: server.command("RPUSH", "klist", "more"),
+            lambda: db.delete(b"klist"),
+        ]
+        for change in changes:
+            change()
+            assert watch.next(30)
+            server.kill()
+            server.start()
+            assert db.put(b"other", b"") and watch.next(0.2) is None
+        assert db.put(b"k", b"") and watch.next(30)
+
+
+@pytest.mark.parametrize("reads", ["strong", "any"])
+@pytest.mark.parametrize("stranger", ["single", "cluster", "at its address"])
+def test_a_handle_does_not_leave_its_single_server(server: Server, tmp_path: Path, stranger: str, reads: Any) -> None:
+    with contextlib.closing(Server(tmp_path / "other")) as other:
+        if stranger == "cluster":
+            tool("cluster", "start", "--url", f"redis://{other.address}")
+        other.kill()
+        with corering.connect(f"{server.url},{other.address}", reads=reads) as db:
+            db[b"k"] = b"v"
+            server.kill()
+            if stranger == "at its address":
+                server.path.rename(tmp_path / "own")
+                server.start()
+            else:
+                other.start()
+            with corering.deadline(2), pytest.raises(corering.DisconnectedError, match="another database"):
+                db.get(b"k")
+            if stranger == "at its address":
+                shutil.rmtree(other.path)
+                (tmp_path / "own").rename(other.path)
+            (other if stranger == "at its address" else server).start()
+            assert db[b"k"] == b"v"
+
+
+def test_a_handle_follows_its_single_server_into_a_cluster(tmp_path: Path) -> None:
+    with contextlib.ExitStack() as stack:
+        handles: list[corering.Database] = []
+
+        def start(path: Path, *flags: object) -> Server:
+            node = Server(path, *flags)
+            if not flags:
+                handles.append(stack.enter_context(corering.connect(f"{node.url},127.0.0.1:{free_port()}")))
+                handles[0][b"k"] = b"v"
+            return node
+
+        stack.enter_context(cluster(tmp_path / "cluster", start)).fail_over()
+        assert handles[0][b"k"] == b"v"
 
 
 def test_calls_with_short_deadlines_leave_a_frozen_leader(tmp_path: Path) -> None:
@@ -447,3 +500,19 @@ def test_cancelled_waits_end_while_the_server_is_away(server: Server, fault: Cal
         assert ended == [True, True]
 
     asyncio.run(run())
+
+
+def test_a_flush_does_not_hide_a_commit_with_an_unknown_outcome(server: Server) -> None:
+    with corering.connect(server.url) as db:
+        with db.batch() as batch:
+            batch.put(b"k", b"v")
+            server.freeze()
+            with corering.deadline(0.2), pytest.raises(corering.OutcomeUnknownError):
+                batch.flush()
+            server.kill()
+            server.start()
+            with pytest.raises(corering.OutcomeUnknownError, match="earlier commit"):
+                batch.flush()
+            batch.commit()
+            batch.put(b"l", b"w").flush()
+        assert dict(db.items()) == {b"k": b"v", b"l": b"w"}

@@ -261,7 +261,7 @@ impl Dialer {
         deadline: Instant,
         left: &mut VecDeque<String>,
     ) -> Result<Dialed> {
-        let Target::Servers { accepts_follower, group, .. } = &self.target else {
+        let Target::Servers { addresses, accepts_follower, group, .. } = &self.target else {
             unreachable!("the caller has checked")
         };
         let ConnectOptions { user, password, .. } = &self.options;
@@ -272,21 +272,24 @@ impl Dialer {
                 return Err(refusal(&line));
             }
         }
-        let role: &[u8] = if *accepts_follower { b"ANY" } else { b"LEADER" };
+        let was_single = self.identity.required_database(addresses).is_some();
+        let role: &[u8] = if *accepts_follower && !was_single { b"ANY" } else { b"LEADER" };
         let (version, group) = (VERSION.to_string(), group.map(|group| group.to_string()));
         let words = [b"CALLS", version.as_bytes(), role].into_iter().chain(group.as_ref().map(String::as_bytes));
         let line = command(&mut link, &Vec::from_iter(words), deadline)?;
         // A refusal does not say whose it is. Every node greets a client that accepts a follower.
-        if state.has_met_stranger && line.starts_with('-') || line.starts_with("-CLUSTERDOWN") {
+        if (state.has_met_stranger || was_single) && line.starts_with('-')
+            || ["-CLUSTERDOWN", "-ERR this server is not a cluster"].iter().any(|start| line.starts_with(start))
+        {
             let greeting = command(&mut link, &[b"CALLS", version.as_bytes(), b"ANY"], deadline)?;
-            greeting.strip_prefix("+OK").map_or(Ok(()), |nodes| self.identity.check_server(&state.last, nodes))?;
+            greeting.strip_prefix("+OK").map_or(Ok(()), |nodes| self.identity.check_server(addresses, nodes))?;
         }
         if let Some(leader) = line.strip_prefix("-REDIRECT ") {
             left.push_front(with_port(leader).ok_or_else(Error::malformed)?);
             return Err(Error::new(CORERING_ERROR_BUSY, format!("the leader is {leader}")));
         }
         let nodes = line.strip_prefix("+OK").ok_or_else(|| refusal(&line))?;
-        self.identity.check_server(&state.last, nodes)?;
+        self.identity.check_server(addresses, nodes)?;
         let nodes: Vec<String> = nodes.split(' ').filter_map(with_port).take(ADDRESSES_MAX).collect();
         self.first_nodes.get_or_init(|| nodes.clone());
         lock(&self.nodes).clone_from(&nodes);

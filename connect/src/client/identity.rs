@@ -1,11 +1,9 @@
 //! Which database a handle belongs to.
 //!
-//! Guards: once a handle has reached a cluster or a shared directory, it uses no other database that it
-//! finds at the same address or path.
-//! Does not: refuse a single server at the address where the handle has last used one. As with a Redis client,
+//! Guards: once a handle has reached a database, it uses no other that it finds at an address or path.
+//! Does not: bind a handle that has only the address of one single server. As with a Redis client,
 //! that server may return with a restored or an empty database. Only the handle's watches end then.
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,8 +20,6 @@ pub struct Identity {
     cluster: OnceLock<u64>,
     /// The fields of the last [`Served`], in reverse order. Zeros if no single server has named its database.
     served: [AtomicU64; 4],
-    /// A hash of that server's address.
-    served_at: AtomicU64,
     /// A shared directory's path without symbolic links.
     directory: OnceLock<PathBuf>,
 }
@@ -38,11 +34,21 @@ pub struct Served {
 }
 
 impl Served {
-    /// Whether the database lacks the history of a watch that has reached `progress` at `earlier`, and
-    /// whose last event there was `last_event`.
-    pub fn lacks_history(&self, earlier: &Served, last_event: CommitTs, progress: CommitTs) -> bool {
+    /// Whether the server has restarted since `earlier`.
+    pub fn is_later_run(&self, earlier: &Served) -> bool {
+        self.run != earlier.run
+    }
+
+    /// The last commit up to a version of this run. The number at which a run starts is none.
+    pub fn last_commit_at(&self, version: CommitTs) -> CommitTs {
+        if version > self.start { version } else { version.min(self.recovered) }
+    }
+
+    /// Whether the database is known to lack the history of a watch that has reached `progress` at `earlier`,
+    /// and has relied on `commit` there.
+    pub fn lacks_history(&self, earlier: &Served, commit: CommitTs, progress: CommitTs) -> bool {
         self.database != earlier.database
-            || self.run != earlier.run && (last_event > self.recovered || progress > self.start)
+            || self.is_later_run(earlier) && (commit > self.recovered || progress > self.start)
     }
 }
 
@@ -52,24 +58,26 @@ fn foreign(what: impl std::fmt::Display) -> Error {
 }
 
 impl Identity {
-    /// Checks the words of the reply to `CALLS` of the server at `address`.
-    pub fn check_server(&self, address: &str, greeting: &str) -> Result<()> {
+    /// The database that a single server must have, or the node on which a cluster was started.
+    pub fn required_database(&self, addresses: &[String]) -> Option<u64> {
+        self.served().filter(|_| addresses.len() > 1 && self.cluster.get().is_none()).map(|served| served.database)
+    }
+
+    /// Checks the words of a server's reply to `CALLS`. `addresses` are those that the program has named.
+    pub fn check_server(&self, addresses: &[String], greeting: &str) -> Result<()> {
         let id = |name| greeting.split(' ').find_map(|word| u64::from_str_radix(word.strip_prefix(name)?, 16).ok());
+        let required = self.required_database(addresses);
         let is_own = match (id(CLUSTER_ID), id(DATABASE_ID)) {
+            (_, Some(database)) if required.is_some_and(|required| required != database) => false,
+            // A follower that has just started cannot tell yet. The handle uses only a leader meanwhile.
+            (Some(_), None) if required.is_some() => true,
             (Some(id), _) => *self.cluster.get_or_init(|| id) == id,
             (None, Some(database)) if self.cluster.get().is_none() => {
-                let at = BuildHasherDefault::<DefaultHasher>::new().hash_one(address);
-                let is_same = |last: Served| last.database == database || self.served_at.load(Ordering::Relaxed) == at;
-                let is_own = self.served().is_none_or(is_same);
-                if is_own {
-                    self.served_at.store(at, Ordering::Relaxed);
-                    // A reader that sees the new run also sees its numbers.
-                    for (field, value) in self.served.iter().zip([id(START), id(RECOVERED), id(RUN_ID), Some(database)])
-                    {
-                        field.store(value.unwrap_or(u64::MAX), Ordering::Release);
-                    }
+                // A reader that sees the new run also sees its numbers.
+                for (field, value) in self.served.iter().zip([id(START), id(RECOVERED), id(RUN_ID), Some(database)]) {
+                    field.store(value.unwrap_or(u64::MAX), Ordering::Release);
                 }
-                is_own
+                true
             }
             (None, Some(_)) => false,
             // Of an earlier release, a node sends only addresses, and a single server nothing.

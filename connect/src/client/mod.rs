@@ -4,6 +4,7 @@ mod call;
 mod calls;
 mod channel;
 mod dial;
+mod event_mark;
 mod groups;
 mod identity;
 mod interrupt;

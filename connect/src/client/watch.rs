@@ -2,7 +2,8 @@
 //!
 //! Guards: each poll names the position that the last one reached, so no change is lost or repeated
 //! when a link breaks. A poll starts only when the last page was consumed, so a slow reader lags at
-//! the server as it does locally.
+//! the server as it does locally. After a restart of a single server, the watch goes on only if the
+//! database still has the last change that the watch has received.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -10,6 +11,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::channel::Channel;
+use super::event_mark::EventMark;
 use super::groups::foreign_position;
 use super::identity::Served;
 use super::{Call, Connection, lock, set_deadline};
@@ -47,7 +49,9 @@ struct FeedState {
     parts: BTreeMap<u16, FeedPart>,
     /// The single server's database, in which alone the positions have a meaning.
     served: Option<Served>,
-    last_event: CommitTs,
+    /// The last commit before the watch's start.
+    first_commit: CommitTs,
+    last_event: Option<EventMark>,
     end: Option<Error>,
     notify: Option<Arc<dyn Fn() + Send + Sync>>,
 }
@@ -76,6 +80,11 @@ fn end_at_range_delete(page: &mut WatchPage) {
     }
 }
 
+fn history_is_gone() -> Error {
+    let message = "the server has another database now, or an earlier state of it; read the keys again";
+    Error::new(CORERING_ERROR_COMPACTED, message)
+}
+
 impl FeedState {
     fn is_ready(&self) -> bool {
         !self.updates.is_empty() || self.end.is_some()
@@ -102,23 +111,25 @@ impl FeedState {
                 part.progress.version = (!is_at_split).then_some(page.progress);
                 part.kept = page.slots.filter(|_| page.is_past_splits && page.slots != part.progress.slots);
                 (part.queued, part.is_polling, self.end) = (page.updates.len(), false, page.end);
-                self.last_event = page.updates.last().map_or(self.last_event, |update| update.event.at);
+                self.last_event = page.updates.last().map(|update| EventMark::of(&update.event)).or(self.last_event);
                 self.updates.extend(page.updates.into_iter().map(|update| (slot, update)));
             }
             (page, _) => self.end = Some(page.err().unwrap_or_else(Error::malformed)),
         }
     }
 
-    /// Fails if the watch cannot continue in the database that the server has now.
-    fn check_history(&mut self, served: Served) -> Result<()> {
-        let progress = self.parts.values().filter_map(|part| part.progress.version).max().unwrap_or_default();
-        match self.served.replace(served) {
-            Some(earlier) if served.lacks_history(&earlier, self.last_event, progress) => Err(Error::new(
-                CORERING_ERROR_COMPACTED,
-                "the server has another database now, or an earlier state of it; read the keys again",
-            )),
-            _ => Ok(()),
+    fn reached(&self) -> CommitTs {
+        self.parts.values().filter_map(|part| part.progress.version).max().unwrap_or_default()
+    }
+
+    /// Fails if the watch cannot continue in the database that the server has now. After a restart, returns
+    /// an event that the database must still have: it may have been opened and written in between.
+    fn check_history(&mut self, served: Served) -> Result<Option<EventMark>> {
+        let Some(earlier) = self.served.replace(served) else { return Ok(None) };
+        if served.lacks_history(&earlier, self.last_event.map_or(self.first_commit, |event| event.at), self.reached()) {
+            return Err(history_is_gone());
         }
+        Ok(self.last_event.filter(|_| served.is_later_run(&earlier)))
     }
 
     fn follow_splits(&mut self) {
@@ -158,7 +169,7 @@ impl Connection {
                 let at = named.iter().copied().find(has_slot).ok_or_else(foreign_position)?;
                 (at, feed.poll_from(at, Duration::ZERO).wait()?)
             } else {
-                let page = feed.poll(Some(slot), options.from, false, Duration::ZERO).wait();
+                let page = feed.poll(object, Some(slot), options.from, false, Duration::ZERO).wait();
                 // The handle may have learned of the groups only by this call.
                 let page =
                     if is_ambiguous && self.channel.common.has_groups() { Err(foreign_position()) } else { page }?;
@@ -169,6 +180,7 @@ impl Connection {
             state.add(first, Ok(page));
         }
         state.served = self.channel.dialer.identity.served();
+        state.first_commit = state.served.map(|served| served.last_commit_at(state.reached())).unwrap_or_default();
         feed.poll_again(state);
         Ok(Watch(feed))
     }
@@ -177,6 +189,7 @@ impl Connection {
 impl Feed {
     fn poll(
         &self,
+        object: u64,
         slot: Option<u16>,
         from: Option<CommitTs>,
         starts_at_split: bool,
@@ -187,12 +200,12 @@ impl Feed {
             options: WatchOptions { from, ..self.spec.options },
             ..self.spec
         };
-        self.channel.call_waiting(&Request::Watch { object: self.object, slot, starts_at_split, spec }, wait)
+        self.channel.call_waiting(&Request::Watch { object, slot, starts_at_split, spec }, wait)
     }
 
     /// A group never gives away its first slot, so the poll stays with it.
     fn poll_from(&self, GroupVersion { slots, version }: GroupVersion, wait: Duration) -> Call<WatchPage> {
-        self.poll(slots.map(SlotRange::start), version, version.is_none(), wait)
+        self.poll(self.object, slots.map(SlotRange::start), version, version.is_none(), wait)
     }
 
     /// Polls the groups whose last page was consumed.
@@ -214,10 +227,39 @@ impl Feed {
     }
 
     fn accept(self: &Arc<Self>, slot: u16, page: Result<WatchPage>) {
+        let served = self.channel.dialer.identity.served();
+        let checked = served.map_or(Ok(None), |served| lock(&self.state).check_history(served));
+        match (checked, page) {
+            (Ok(Some(event)), Ok(page)) => self.deliver_if_logged(self.channel.new_id(), event, slot, page),
+            (checked, page) => self.deliver(slot, checked.and(page)),
+        }
+    }
+
+    /// Looks for `event` with a second watch. If the log does not reach back to it, the page shows
+    /// that no history is missing: after a lost event, the watch's own position would be as old.
+    fn deliver_if_logged(self: &Arc<Self>, object: u64, event: EventMark, slot: u16, page: WatchPage) {
+        let deadline = set_deadline(None);
+        let (call, feed) =
+            (self.poll(object, None, Some(CommitTs(event.at.0 - 1)), false, POLL_WAIT), Arc::clone(self));
+        set_deadline(deadline);
+        call.on_ready(move |replay| {
+            let is_lost = match replay.as_ref().map(|replay| (replay.updates.first(), replay)) {
+                Ok((Some(first), _)) => !event.matches(&first.event),
+                Ok((None, WatchPage { end: None, progress, .. })) if *progress < event.at => {
+                    return feed.deliver_if_logged(object, event, slot, page);
+                }
+                Ok((None, replay)) => replay.end.is_none(),
+                Err(_) => false,
+            };
+            feed.channel.notify(&Request::Free { object });
+            feed.deliver(slot, if is_lost { Err(history_is_gone()) } else { Ok(page) });
+        });
+    }
+
+    fn deliver(self: &Arc<Self>, slot: u16, page: Result<WatchPage>) {
         let mut state = lock(&self.state);
         let before = (state.updates.len(), state.end.is_some());
-        let checked = self.channel.dialer.identity.served().map_or(Ok(()), |served| state.check_history(served));
-        state.add(slot, checked.and(page));
+        state.add(slot, page);
         let (has_news, notify) = (before != (state.updates.len(), state.end.is_some()), state.notify.clone());
         self.poll_again(state);
         if has_news {
@@ -272,7 +314,7 @@ impl Watch {
     }
 
     pub fn stop(&self) {
-        self.0.accept(0, Err(Error::closed()));
+        self.0.deliver(0, Err(Error::closed()));
     }
 }
 

@@ -129,7 +129,10 @@ fn greeting(session: &Session, group: GroupId, needs_leader: bool) -> Result<(St
             return Err(CommandError::text(format!("REDIRECT {}", leader.address)));
         }
     };
-    let line = format!("OK {CLUSTER_ID}{:x}", groups.cluster_id());
+    let replica = || Some(cluster.root_reads().reader()?.engine().report().db_id);
+    let database = if root.is_follower() { replica() } else { Some(root.engine.report().db_id) };
+    let database = database.map(|id| format!(" {DATABASE_ID}{id:x}")).unwrap_or_default();
+    let line = format!("OK {CLUSTER_ID}{:x}{database}", groups.cluster_id());
     Ok((report.nodes.iter().fold(line, |line, node| format!("{line} {}", node.address)), shared))
 }
 
