@@ -157,7 +157,7 @@ class Batch(Updates):
 
     def _unflushed(self) -> Writes:
         if self._is_in_doubt:
-            message = "an earlier commit of this batch may or may not have taken effect: commit() repeats its writes, and clear() drops them"
+            message = "an earlier commit of this batch has an unknown outcome: commit() repeats its writes, and clear() drops them"
             raise OutcomeUnknownError(message, lib.CORERING_ERROR_OUTCOME_UNKNOWN)
         return self._pending()
 
