@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from pathlib import Path
 
@@ -99,13 +100,14 @@ def test_close_lets_the_writes_of_cancelled_tasks_take_effect(tmp_path: Path) ->
         assert len(db) == 400
 
 
-@pytest.mark.parametrize("retry", ["aflush", "end of block"])
+@pytest.mark.parametrize("retry", ["aflush", "end of block", "aflush without a block"])
 @pytest.mark.parametrize("cancelled", ["waiting for room", "in flight", "failing"])
 def test_a_batch_whose_flush_was_cancelled_is_committed_once(db: corering.Database, cancelled: str, retry: str) -> None:
     async def main() -> None:
-        async with aio.AsyncDatabase(db, capacity=1) as adb, adb.batch() as batch:
+        async with aio.AsyncDatabase(db, capacity=1) as adb, contextlib.AsyncExitStack() as stack:
+            batch = adb.batch() if retry == "aflush without a block" else await stack.enter_async_context(adb.batch())
             await adb.put(b"n", b"text" if cancelled == "failing" else b"0")
-            batch.incr(b"n")
+            first = batch.incr(b"n")
             ahead = [asyncio.ensure_future(adb.put(b"k", b"")) for _ in range(9 if cancelled == "waiting for room" else 0)]
             flush = asyncio.ensure_future(batch.aflush())
             await asyncio.sleep(0)
@@ -114,8 +116,9 @@ def test_a_batch_whose_flush_was_cancelled_is_committed_once(db: corering.Databa
             if cancelled == "failing":
                 await adb.put(b"n", b"0")
             batch.incr(b"n", 10)
-            if retry == "aflush":
+            if retry != "end of block":
                 await batch.aflush()
+        assert first.result == 1
 
     asyncio.run(main())
     assert db[b"n"] == b"11"

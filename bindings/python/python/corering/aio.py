@@ -418,18 +418,24 @@ class AsyncDatabase(Completions):
         return await self._commit(batch, batch._batch, durability, guard)
 
     async def _commit(
-        self, batch: Batch, writes: Writes, durability: Optional[DurabilityLike] = None, guard: Optional[Guards] = None
+        self,
+        batch: Batch,
+        writes: Writes,
+        durability: Optional[DurabilityLike] = None,
+        guard: Optional[Guards] = None,
+        *,
+        is_flush: bool = False,
     ) -> int:
         guards = [*guard_list(batch._guard), *guard_list(guard)]
         options = write_options(None, None, batch._durability if durability is None else durability, 0, guards or None)
         batch._warn_if_repeated(writes)
         is_first = batch._uncommitted is None
         _, outcome = await self._begin_in_turn(lambda at: int(lib.corering_queue_submit_batch(self._queue, writes.raw, options, at)))
-        with batch._committing():
+        with batch._committing(is_flush):
             try:
                 done = await asyncio.shield(outcome)
             except asyncio.CancelledError:
-                batch._cancelled = (outcome, is_first) if batch._in_block else None
+                batch._cancelled = (outcome, list(writes.updates), is_first) if batch._in_block or is_flush else None
                 raise
             if done.error is not None:
                 raise done.error

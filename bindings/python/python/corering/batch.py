@@ -6,7 +6,7 @@ import contextlib
 import datetime
 from collections.abc import Iterator
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Optional
+from typing import TYPE_CHECKING, Any, Literal, Optional
 
 from ._native import ffi, lib
 from .errors import Error, OutcomeUnknownError, check
@@ -30,6 +30,11 @@ if TYPE_CHECKING:
     import asyncio
 
     from .operations import Result
+
+
+def _earlier_outcome_unknown() -> OutcomeUnknownError:
+    message = "an earlier commit of this batch has an unknown outcome: commit() repeats its writes, and clear() drops them"
+    return OutcomeUnknownError(message, lib.CORERING_ERROR_OUTCOME_UNKNOWN)
 
 
 class Writes:
@@ -79,12 +84,12 @@ class Batch(Updates):
         self._check = check if keeps is None else keeps._check
         self._batch = Writes(db)
         self._in_block = False
-        #: After a commit within a block: a second batch with the writes that were added since.
+        #: After a flush, or a commit within a block: a second batch with the writes that were added since.
         self._uncommitted: Optional[Writes] = None
-        #: A commit within the block may or may not have taken effect.
-        self._is_in_doubt = False
-        #: A commit within the block whose task was cancelled, and whether it had all earlier writes.
-        self._cancelled: Optional[tuple[asyncio.Future[Result], bool]] = None
+        #: Such a call, if it may or may not have taken effect.
+        self._in_doubt: Optional[Literal["flush", "commit"]] = None
+        #: If its task was cancelled: its completion, its updates, and whether it had all earlier writes.
+        self._cancelled: Optional[tuple[asyncio.Future[Result], list[Deferred[Any]], bool]] = None
 
     def put(
         self,
@@ -138,8 +143,7 @@ class Batch(Updates):
         """Discards all writes in the batch."""
         check(lib.corering_batch_clear(self._batch.raw))
         self._batch.updates = []
-        self._uncommitted = self._cancelled = None
-        self._is_in_doubt = False
+        self._uncommitted = self._in_doubt = self._cancelled = None
 
     def commit(self) -> int:
         """Commits all writes atomically and returns the commit version. The batch keeps its writes,
@@ -149,26 +153,25 @@ class Batch(Updates):
 
     def flush(self) -> int:
         """Commits what the end of the block would, empties the batch, and returns the commit version.
-        In a block, after a commit with an unknown outcome, it raises until a `commit` or a `clear`.
+        If its outcome is unknown, later flushes and the end of the block raise until a `commit` or a `clear`.
         """
-        version = self._commit(self._unflushed())
+        version = self._commit(self._unflushed(), is_flush=True)
         self.clear()
         return version
 
     def _unflushed(self) -> Writes:
-        if self._is_in_doubt:
-            message = "an earlier commit of this batch has an unknown outcome: commit() repeats its writes, and clear() drops them"
-            raise OutcomeUnknownError(message, lib.CORERING_ERROR_OUTCOME_UNKNOWN)
+        if self._in_doubt:
+            raise _earlier_outcome_unknown()
         return self._pending()
 
     def _pending(self) -> Writes:
         return self._batch if self._uncommitted is None else self._uncommitted
 
-    def _commit(self, writes: Writes) -> int:
+    def _commit(self, writes: Writes, *, is_flush: bool = False) -> int:
         version, results = ffi.new("uint64_t *"), ffi.new("corering_value *")
         options = write_options(None, None, self._durability, 0, self._guard)
         self._warn_if_repeated(writes)
-        with self._committing():
+        with self._committing(is_flush):
             self._check(lib.corering_batch_commit_results(writes.raw, options, version, results))
         resolve(writes.updates, take_results(results))
         self.version = int(version[0])
@@ -179,27 +182,33 @@ class Batch(Updates):
             warn("this commit repeats the increments and other updates of an earlier one; to commit a batch in parts, use flush()")
 
     @contextlib.contextmanager
-    def _committing(self) -> Iterator[None]:
-        """Wraps a commit, so that the end of the block repeats it only if it is known to have
-        failed.
+    def _committing(self, is_flush: bool) -> Iterator[None]:
+        """Wraps a commit, so that a flush or the end of the block repeats it only if it is known to
+        have failed.
         """
-        before = self._uncommitted, self._is_in_doubt
-        if self._in_block:
-            self._uncommitted, self._is_in_doubt = Writes(self._db), True
+        before = self._uncommitted, self._in_doubt
+        if self._in_block or is_flush:
+            self._uncommitted, self._in_doubt = Writes(self._db), "flush" if is_flush else self._in_doubt or "commit"
         try:
             yield
         except Error as error:
             if not error.may_have_committed:
-                self._uncommitted, self._is_in_doubt = before
+                self._uncommitted, self._in_doubt = before
             raise
-        self._is_in_doubt, self._cancelled = False, None
+        if not self._in_block and not is_flush:
+            self._uncommitted = None
+        self._in_doubt = self._cancelled = None
 
-    def _leave_block(self) -> Optional[Writes]:
+    def _leave_block(self, *, commits: bool) -> Optional[Writes]:
         """The writes that are still to be committed, or None."""
-        uncommitted, self._uncommitted, self._in_block = self._uncommitted, None, False
-        self._is_in_doubt, self._cancelled = False, None
+        uncommitted, self._in_block = self._uncommitted, False
+        if self._in_doubt == "flush":
+            if commits:
+                raise _earlier_outcome_unknown()
+            return None
+        self._uncommitted = self._in_doubt = self._cancelled = None
         writes = self._batch if uncommitted is None else uncommitted
-        return writes if len(writes) or (uncommitted is None and self.version is None) else None
+        return writes if commits and (len(writes) or (uncommitted is None and self.version is None)) else None
 
     def __enter__(self) -> Batch:
         self._in_block = True
@@ -208,6 +217,6 @@ class Batch(Updates):
     def __exit__(
         self, kind: Optional[type[BaseException]], error: Optional[BaseException], trace: Optional[TracebackType]
     ) -> None:
-        writes = self._leave_block()
-        if kind is None and writes is not None:
+        writes = self._leave_block(commits=kind is None)
+        if writes is not None:
             self._commit(writes)

@@ -50,21 +50,24 @@ class AsyncBatch(Batch):
     async def aflush(self) -> int:
         """Like `flush`, without blocking the loop."""
         await self._await_cancelled_commit()
-        version = await self._async_db._commit(self, self._unflushed())
+        version = await self._async_db._commit(self, self._unflushed(), is_flush=True)
         self.clear()
         return version
 
     async def _await_cancelled_commit(self) -> None:
-        """The block counts the writes of such a commit as committed, so it must learn of a failure."""
+        """The batch counts the writes of such a commit as committed, so it must learn of a failure."""
         if self._cancelled is None:
             return
-        outcome, is_first = self._cancelled
-        error = (await asyncio.shield(outcome)).error
-        if error is not None:
-            if error.may_have_committed or not is_first:
-                raise error
+        outcome, updates, is_first = self._cancelled
+        done = await asyncio.shield(outcome)
+        if done.error is None:
+            resolve(updates, done.value)
+            self.version = done.version
+        elif done.error.may_have_committed or not is_first:
+            raise done.error
+        else:
             self._uncommitted = None
-        self._is_in_doubt, self._cancelled = False, None
+        self._in_doubt = self._cancelled = None
 
     async def __aenter__(self) -> AsyncBatch:
         self._in_block = True
@@ -76,9 +79,11 @@ class AsyncBatch(Batch):
         try:
             if kind is None:
                 await self._await_cancelled_commit()
-        finally:
-            writes = self._leave_block()
-        if kind is None and writes is not None:
+        except BaseException:
+            self._leave_block(commits=False)
+            raise
+        writes = self._leave_block(commits=kind is None)
+        if writes is not None:
             await self._async_db._commit(self, writes)
 
 
