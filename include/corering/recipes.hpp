@@ -27,8 +27,12 @@ public:
 
     const std::map<std::string, std::string> &entries() const noexcept { return entries_; }
 
-    /// Waits for the next change and applies it. Returns false on timeout.
+    /// Waits for the next change and applies it. Returns false on timeout. Once the watch has ended, it reads all keys again.
     bool next(std::optional<milliseconds> wait = std::nullopt) {
+        if (must_begin_) {
+            begin();
+            return true;
+        }
         const auto until = std::chrono::steady_clock::now() + wait.value_or(milliseconds(0));
         for (;;) {
             std::optional<milliseconds> left;
@@ -36,6 +40,7 @@ public:
                 left = std::max(milliseconds(0), std::chrono::duration_cast<milliseconds>(until - std::chrono::steady_clock::now()));
             }
             auto event = watch_->try_next(left);
+            must_begin_ = !event && event.error().code == CORERING_ERROR_DISCONNECTED;
             if (!event && event.error().code == CORERING_ERROR_LAGGED) {
                 watch_options options;
                 options.prefix = prefix_;
@@ -73,6 +78,7 @@ private:
     static constexpr std::uint64_t group_versions_end = std::uint64_t{1} << 48;
 
     void begin() {
+        must_begin_ = true;
         watch_options options;
         options.prefix = prefix_;
         watch_ = db_.watch_keys(options);
@@ -90,12 +96,14 @@ private:
         for (const entry &one : db_.scan(over)) {
             entries_.emplace(std::string(one.key), std::string(one.value));
         }
+        must_begin_ = false;
     }
 
     const db &db_;
     std::string prefix_;
     std::optional<corering::watch> watch_;
     std::uint64_t seen_ = 0;
+    bool must_begin_ = true;
     std::map<std::string, std::string> entries_;
 };
 

@@ -502,17 +502,28 @@ def test_cancelled_waits_end_while_the_server_is_away(server: Server, fault: Cal
     asyncio.run(run())
 
 
-def test_a_flush_does_not_hide_a_commit_with_an_unknown_outcome(server: Server) -> None:
+def test_a_batch_does_not_hide_a_flush_with_an_unknown_outcome(server: Server) -> None:
     with corering.connect(server.url) as db:
-        with db.batch() as batch:
+        with pytest.raises(corering.OutcomeUnknownError, match="earlier commit"), db.batch() as batch:
             batch.put(b"k", b"v")
             server.freeze()
             with corering.deadline(0.2), pytest.raises(corering.OutcomeUnknownError):
                 batch.flush()
             server.kill()
             server.start()
-            with pytest.raises(corering.OutcomeUnknownError, match="earlier commit"):
-                batch.flush()
-            batch.commit()
-            batch.put(b"l", b"w").flush()
+        with pytest.raises(corering.OutcomeUnknownError, match="earlier commit"):
+            batch.flush()
+        batch.commit()
+        batch.put(b"l", b"w").flush()
         assert dict(db.items()) == {b"k": b"v", b"l": b"w"}
+
+
+def test_a_mirror_reads_again_after_an_outage_beyond_the_timeout(server: Server) -> None:
+    with corering.connect(server.url, timeout=3) as db, Mirror(db, b"") as mirror:
+        server.kill()
+        for _ in ("the watch ends", "the new snapshot fails"):
+            with pytest.raises(corering.DisconnectedError):
+                mirror.next(30)
+        server.start()
+        server.command("SET", "k", "v")
+        assert mirror.next(30) and mirror.entries == {b"k": b"v"}

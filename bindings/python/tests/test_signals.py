@@ -7,6 +7,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import corering
@@ -170,3 +171,24 @@ def test_no_change_is_lost_by_an_interrupt(db: corering.Database) -> None:
         signal.setitimer(signal.ITIMER_REAL, 0)
         writer.join()
         assert len(set(seen)) == 600 and handler.rung > 0
+
+
+def test_an_interrupted_scan_or_mirror_has_no_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    with corering.open(tmp_path / "db") as db, recipes.Mirror(db, b"") as mirror:
+        db.update({b"%03d" % key: b"" for key in range(900)})
+        db.delete_range(b"8")
+        scan = db.scan()
+        assert mirror.next(30)
+        with monkeypatch.context() as patch:
+            patch.setattr("corering.scanning.split_rows", interrupt)
+            patch.setattr(corering.Change, "covers", interrupt)
+            for call in (scan.__next__, mirror.next):
+                with pytest.raises(KeyboardInterrupt):
+                    call()
+        for step in (scan.__next__, scan.prev, scan.count):
+            with pytest.raises(corering.ClosedError, match="interrupted"):
+                step()
+        assert scan.seek() and mirror.next(0) and dict(scan) == mirror.entries and len(mirror.entries) == 800

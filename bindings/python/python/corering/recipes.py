@@ -14,9 +14,10 @@ from collections.abc import Iterator
 from typing import Optional, Union
 
 from .database import Database
-from .errors import CompactedError, Error, LaggedError
+from .errors import CompactedError, DisconnectedError, Error, LaggedError
 from .locks import Lock, Session, lock_name
 from .settings import BytesLike, as_bytes
+from .watching import Event
 
 #: A snapshot of several groups has a version below this.
 _GROUP_VERSIONS_END = 1 << 48
@@ -24,14 +25,18 @@ _GROUP_VERSIONS_END = 1 << 48
 
 class Mirror:
     """A local copy of the keys under a prefix, kept current by a watch. `entries` passes through
-    every state in order. For one thread.
+    every state in order, unless the watch ends. Then `next` reads all keys again. For one thread.
     """
 
     def __init__(self, db: Database, prefix: BytesLike) -> None:
         self._db, self._prefix = db, as_bytes(prefix)
+        self._is_closed = False
         self._begin()
 
     def _begin(self) -> None:
+        self._must_begin = True
+        #: An event stays here until it is applied, so that an interruption does not lose it.
+        self._event: Optional[Event] = None
         self._watch = self._db.watch(prefix=self._prefix)
         with self._db.snapshot() as view:
             self._seen = view.version
@@ -40,27 +45,30 @@ class Mirror:
             # Events cannot be compared with that version, but a watch can start from it.
             with self._watch:
                 self._watch = self._db.watch(prefix=self._prefix, since=self._seen)
+        self._must_begin = False
 
     def next(self, timeout: Optional[float] = None) -> bool:
         """Waits for the next change and applies it. Returns false on timeout."""
         end = None if timeout is None else time.monotonic() + timeout
-        while True:
+        while self._is_closed or not self._must_begin:
             try:
-                event = self._watch.next(None if end is None else max(0.0, end - time.monotonic()))
+                if self._event is None:
+                    self._event = self._watch.next(None if end is None else max(0.0, end - time.monotonic()))
             except LaggedError:
                 lagged = self._watch
                 self._watch = self._db.watch(prefix=self._prefix, since=lagged.progress)
                 lagged.close()
                 continue
             except CompactedError:
-                self._watch.close()
-                self._begin()
-                return True
-            if event is None:
-                return False
-            if event.version <= self._seen:
+                self._must_begin = True
                 continue
-            for change in event.changes:
+            except DisconnectedError:
+                self._must_begin = True
+                raise
+            if self._event is None:
+                return False
+            is_new = self._event.version > self._seen
+            for change in self._event.changes if is_new else ():
                 if change.is_range:
                     for key in list(filter(change.covers, self.entries)):
                         del self.entries[key]
@@ -68,9 +76,15 @@ class Mirror:
                     self.entries.pop(change.key, None)
                 else:
                     self.entries[change.key] = change.value
-            return True
+            self._event = None
+            if is_new:
+                return True
+        self._watch.close()
+        self._begin()
+        return True
 
     def close(self) -> None:
+        self._is_closed = True
         self._watch.close()
 
     def __enter__(self) -> Mirror:

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Optional
+from typing import TYPE_CHECKING, Any, Callable, Optional
 
 from ._native import ffi, lib
-from .errors import check, error
+from .errors import Error, check, error
 from .settings import BytesLike, Entry, FullEntry, Value, as_bytes, from_unix_ms
 
 if TYPE_CHECKING:
@@ -21,6 +21,8 @@ else:
     from typing import TypeVar
 
     E = TypeVar("E")
+
+T = TypeVar("T")
 
 #: A scan reads few entries at first, for callers that need only a few, and then many at once.
 _FIRST_READ, _LATER_READS = 16, 256
@@ -75,6 +77,8 @@ class Scan(Iterator[E]):
     _left: float = math.inf
     _is_transactional = False
     _is_cursor = False
+    #: The library's iterator may be ahead of `_ready`. It stays so if a signal handler raises meanwhile.
+    _is_moving = False
     #: For `full` scans: the version and the expiry of each row.
     _metadata: Any = ffi.NULL
 
@@ -121,11 +125,14 @@ class Scan(Iterator[E]):
         the end of the range, it returns the last entry. `limit` does not apply.
         """
         self._become_cursor()
+        return self._move(self._step_back)
+
+    def _step_back(self) -> Optional[E]:
         raw = ffi.new("corering_entry *")
         if unread := sum(1 for _ in self._ready):
             # The library's iterator is ahead: move it back to the entry that was returned last.
             left, key = self._left + unread, self._cells[max(0, len(self._cells) - 2 * unread - 2)]
-            if self._seek(key, lib.CORERING_SEEK_AT_OR_AFTER):
+            if self._move_to(key, lib.CORERING_SEEK_AT_OR_AFTER):
                 check(lib.corering_iterator_next(self._iterator, raw))
             self._left = left
         self._rows_per_read = 1
@@ -144,11 +151,30 @@ class Scan(Iterator[E]):
     def _seek(self, key: Optional[BytesLike], mode: int) -> bool:
         self._become_cursor()
         key = b"" if key is None else as_bytes(key)
+        self._is_moving = False
+        return self._move(lambda: self._move_to(key, mode))
+
+    def _move(self, step: Callable[[], T]) -> T:
+        if self._is_moving:
+            raise error(lib.CORERING_ERROR_CLOSED, "the scan was interrupted and has lost its position; seek, or begin another")
+        self._is_moving = True
+        try:
+            result = step()
+        except Error:
+            self._is_moving = False
+            raise
+        self._is_moving = False
+        return result
+
+    def _move_to(self, key: bytes, mode: int) -> bool:
         status = check(lib.corering_iterator_seek(self._iterator, key, len(key), mode))
         self._cells, self._ready, self._left, self._rows_per_read = [], iter(()), self._limit, 1
         return bool(status == lib.CORERING_OK)
 
     def _fill(self) -> bool:
+        return self._move(self._read_entries)
+
+    def _read_entries(self) -> bool:
         if not self._read():
             return False
         self._cells = cells = list(split_rows(self._rows))
@@ -177,7 +203,7 @@ class Scan(Iterator[E]):
     def count(self) -> int:
         """Consumes the remaining entries and returns their number."""
         count = sum(1 for _ in self._ready)
-        while self._read():
+        while self._move(self._read):
             count += self._rows.count // 2
         self._reached_end()
         return count
