@@ -35,6 +35,10 @@ const COMMITS_PER_MS: u64 = 1 << 10;
 /// whose numbers are doubles.
 const CLOCK_MS_MAX: u64 = 1 << 42;
 
+/// The longest time for which a database that is ahead of the clock moves on while it is closed. A
+/// clock that was wrong by decades must not use up the numbers.
+const CLOSED_MS_MAX: u64 = 24 * 3600 * 1000;
+
 /// How far a restored database's commit numbers start above both the original's known reservation
 /// and the wall clock. Each later crash of the original may have skipped [`RESERVED_COMMITS`]
 /// numbers.
@@ -68,13 +72,20 @@ pub struct EpochOrigin {
     issued: CommitTs,
     /// The epoch's commits follow this number.
     pub start: CommitTs,
+    /// A replica does not know which numbers other replicas have issued.
+    is_replica: bool,
 }
 
 impl EpochOrigin {
     /// Whether this database has skipped the number. It then stems from another database, or from the
     /// one of which this is an earlier copy.
     pub fn skips(&self, number: CommitTs) -> bool {
-        self.issued.max(CLOCK_COMMITS_MIN) < number && number < self.start
+        !self.is_replica && self.issued.max(CLOCK_COMMITS_MIN) < number && number < self.start
+    }
+
+    /// Whether all later commits than `number` are of this epoch.
+    pub(crate) fn follows(&self, number: CommitTs) -> bool {
+        (self.recovered..=self.issued).contains(&number)
     }
 }
 
@@ -150,11 +161,16 @@ impl Root {
     /// starts.
     ///
     /// That number is above all recovered commits and all that may have been lost. Unless the wall
-    /// clock was set back, it is also above all numbers issued by a database of which this one is
-    /// an older copy. The logs must already hold the journal's records. New journal records carry
-    /// `journal_salt`.
+    /// clock was set back, it is also above the numbers of a database of which this one is an older
+    /// copy, except for those that followed a further crash of that database. The logs must already
+    /// hold the journal's records. New journal records carry `journal_salt`.
     pub fn begin_epoch(&self, recovered: CommitTs, journal_salt: u64) -> Result<(Superblock, CommitTs)> {
-        self.begin_epoch_from(commit_ts_from_clock(self.clock.wall_ms()), recovered, journal_salt)
+        let (before, now_ms) = (self.record(), self.clock.wall_ms());
+        // After a crash the reservation is ahead of the clock, and a copy has the same one.
+        let moves_on = !before.is_replica && before.latest_ms != 0;
+        let closed_ms = if moves_on { now_ms.saturating_sub(before.latest_ms).min(CLOSED_MS_MAX) } else { 0 };
+        let past_reservation = CommitTs(before.reserved_commits.0 + closed_ms * COMMITS_PER_MS);
+        self.begin_epoch_from(commit_ts_from_clock(now_ms).max(past_reservation), recovered, journal_salt)
     }
 
     /// Like [`Root::begin_epoch`], for an epoch that leaves no trace. Its versions must be ones that the
@@ -184,9 +200,8 @@ impl Root {
                 (record.sessions_lost, record.sessions_lost_boot) = (start, self.boot);
             }
         })?;
-        // A replica does not know which numbers other replicas have issued.
-        let issued = if before.is_replica { start } else { issued };
-        *self.origin.lock() = EpochOrigin { recovered: recovered.max(before.history_after), issued, start };
+        let (recovered, is_replica) = (recovered.max(before.history_after), before.is_replica);
+        *self.origin.lock() = EpochOrigin { recovered, issued, start, is_replica };
         Ok((record, start))
     }
 

@@ -4,7 +4,6 @@ mod call;
 mod calls;
 mod channel;
 mod dial;
-mod event_mark;
 mod groups;
 mod identity;
 mod interrupt;

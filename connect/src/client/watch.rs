@@ -11,7 +11,6 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::channel::Channel;
-use super::event_mark::EventMark;
 use super::groups::foreign_position;
 use super::identity::Served;
 use super::{Call, Connection, lock, set_deadline};
@@ -51,7 +50,7 @@ struct FeedState {
     served: Option<Served>,
     /// The last commit before the watch's start.
     first_commit: CommitTs,
-    last_event: Option<EventMark>,
+    last_event: Option<CommitTs>,
     end: Option<Error>,
     notify: Option<Arc<dyn Fn() + Send + Sync>>,
 }
@@ -78,6 +77,14 @@ fn end_at_range_delete(page: &mut WatchPage) {
         page.end = Some(Error::new(CORERING_ERROR_COMPACTED, message));
         page.updates.truncate(at);
     }
+}
+
+/// A poll does not belong to the thread that happens to start it.
+fn without_deadline<T>(start: impl FnOnce() -> T) -> T {
+    let deadline = set_deadline(None);
+    let started = start();
+    set_deadline(deadline);
+    started
 }
 
 fn history_is_gone() -> Error {
@@ -111,7 +118,7 @@ impl FeedState {
                 part.progress.version = (!is_at_split).then_some(page.progress);
                 part.kept = page.slots.filter(|_| page.is_past_splits && page.slots != part.progress.slots);
                 (part.queued, part.is_polling, self.end) = (page.updates.len(), false, page.end);
-                self.last_event = page.updates.last().map(|update| EventMark::of(&update.event)).or(self.last_event);
+                self.last_event = page.updates.last().map(|update| update.event.at).or(self.last_event);
                 self.updates.extend(page.updates.into_iter().map(|update| (slot, update)));
             }
             (page, _) => self.end = Some(page.err().unwrap_or_else(Error::malformed)),
@@ -124,9 +131,9 @@ impl FeedState {
 
     /// Fails if the watch cannot continue in the database that the server has now. After a restart, returns
     /// an event that the database must still have: it may have been opened and written in between.
-    fn check_history(&mut self, served: Served) -> Result<Option<EventMark>> {
+    fn check_history(&mut self, served: Served) -> Result<Option<CommitTs>> {
         let Some(earlier) = self.served.replace(served) else { return Ok(None) };
-        if served.lacks_history(&earlier, self.last_event.map_or(self.first_commit, |event| event.at), self.reached()) {
+        if served.lacks_history(&earlier, self.last_event.unwrap_or(self.first_commit), self.reached()) {
             return Err(history_is_gone());
         }
         Ok(self.last_event.filter(|_| served.is_later_run(&earlier)))
@@ -218,11 +225,8 @@ impl Feed {
         }
         drop(state);
         for (slot, from) in due {
-            // The poll does not belong to the thread that happens to start it.
-            let deadline = set_deadline(None);
-            let (call, feed) = (self.poll_from(from, POLL_WAIT), Arc::clone(self));
-            set_deadline(deadline);
-            call.on_ready(move |page| feed.accept(slot, page));
+            let feed = Arc::clone(self);
+            without_deadline(|| self.poll_from(from, POLL_WAIT)).on_ready(move |page| feed.accept(slot, page));
         }
     }
 
@@ -237,22 +241,28 @@ impl Feed {
 
     /// Looks for `event` with a second watch. If the log does not reach back to it, the page shows
     /// that no history is missing: after a lost event, the watch's own position would be as old.
-    fn deliver_if_logged(self: &Arc<Self>, object: u64, event: EventMark, slot: u16, page: WatchPage) {
-        let deadline = set_deadline(None);
-        let (call, feed) =
-            (self.poll(object, None, Some(CommitTs(event.at.0 - 1)), false, POLL_WAIT), Arc::clone(self));
-        set_deadline(deadline);
-        call.on_ready(move |replay| {
-            let is_lost = match replay.as_ref().map(|replay| (replay.updates.first(), replay)) {
-                Ok((Some(first), _)) => !event.matches(&first.event),
-                Ok((None, WatchPage { end: None, progress, .. })) if *progress < event.at => {
+    fn deliver_if_logged(self: &Arc<Self>, object: u64, event: CommitTs, slot: u16, page: WatchPage) {
+        let (from, feed) = (CommitTs(event.0 - 1), Arc::clone(self));
+        without_deadline(|| self.poll(object, None, Some(from), false, POLL_WAIT)).on_ready(move |replay| {
+            let checked = match replay {
+                Ok(WatchPage { updates, .. }) if updates.first().is_some_and(|first| first.event.at == event) => {
+                    Ok(page)
+                }
+                Ok(WatchPage { updates, .. }) if !updates.is_empty() => Err(history_is_gone()),
+                Ok(WatchPage { end: None, progress, .. }) if progress < event => {
                     return feed.deliver_if_logged(object, event, slot, page);
                 }
-                Ok((None, replay)) => replay.end.is_none(),
-                Err(_) => false,
+                Ok(WatchPage { end: None, .. }) => Err(history_is_gone()),
+                Ok(WatchPage { end: Some(error), .. }) | Err(error) => {
+                    if error.status == CORERING_ERROR_COMPACTED {
+                        Ok(page)
+                    } else {
+                        Err(error)
+                    }
+                }
             };
             feed.channel.notify(&Request::Free { object });
-            feed.deliver(slot, if is_lost { Err(history_is_gone()) } else { Ok(page) });
+            feed.deliver(slot, checked);
         });
     }
 

@@ -62,6 +62,8 @@ async fn read_from_logs(
     let upto = client.hub().last();
     client.sync().await?;
     if let Some(proposer) = client.proposer() {
+        // The Raft log of a new cluster begins after the commits of its single server.
+        let from = if origin.follows(from) { origin.start } else { from };
         let is_open = raft_backlog::read_from_raft_log(&*proposer.group, executor, queue, from, upto).await?;
         return Ok(is_open.then(|| queue.advance(upto)).map(|()| upto));
     }
