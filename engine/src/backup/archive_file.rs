@@ -54,6 +54,20 @@ pub fn list_archive_files(fs: &Arc<dyn Fs>, db_id: u64) -> Result<Vec<(PathBuf, 
     Ok(names.iter().filter_map(|name| owner(name).map(|(_, after)| (PathBuf::from(name), after))).collect())
 }
 
+/// Returns another database that has archived commits here after `wall_ms`. Only one database at a time
+/// writes to an archive, so it has replaced `db_id`.
+pub fn find_successor(fs: &Arc<dyn Fs>, db_id: u64, wall_ms: u64) -> Result<Option<u64>> {
+    let names = list(fs, "")?;
+    for name in names.iter().rev() {
+        let Some((owner, after)) = parse_file_name(name).filter(|(owner, _)| *owner != db_id) else { continue };
+        let last = scan_archive_file(fs, owner, name.into(), after, u64::MAX)?.last;
+        if last.is_some_and(|seal| seal.wall_ms > wall_ms && seal.upto > after) {
+            return Ok(Some(owner));
+        }
+    }
+    Ok(None)
+}
+
 /// Scans a file of this database up to its last seal at or before `until_ms`.
 pub fn scan_archive_file(
     fs: &Arc<dyn Fs>,

@@ -29,7 +29,9 @@ use corering_lsm::{KeyOrder, MemWriter, NewVersion};
 use corering_runtime::cipher::Cipher;
 use corering_runtime::{File, Fs, OpenMode};
 
-use super::archive_file::{ArchiveFile, DamagedFrame, LaterSeal, list_archive_files, read_frame, scan_archive_file};
+use super::archive_file::{
+    ArchiveFile, DamagedFrame, LaterSeal, find_successor, list_archive_files, read_frame, scan_archive_file,
+};
 use super::copier::TableCopier;
 use crate::shard::bulk_load::write_logged_load;
 use crate::shard::recover::ShardEnv;
@@ -105,6 +107,17 @@ impl ArchiveReplay {
         if let Some((path, after)) = gap {
             let what = format!("commits {} to {after} were not archived: {advice}", replay.at.0 + 1);
             return Err(Error::corrupt(fs.root().join(path), 0, what));
+        }
+        if later.is_none()
+            && until_ms.is_none_or(|until_ms| until_ms >= replay.wall_ms + SEAL_INTERVAL_MS)
+            && let Some(successor) = find_successor(fs, db_id, replay.wall_ms)?
+        {
+            return Err(Error::invalid(format!(
+                "{} has later commits of database {successor:016x}, which has replaced the backup's database, as after a restore: \
+                 restore from a backup of that one, or give up its commits and restore until {}",
+                fs.root().display(),
+                format_seconds(replay.wall_ms)
+            )));
         }
         until_ms.map_or(Ok(()), |until_ms| replay.check_reaches(until_ms, later))?;
         Ok(replay)

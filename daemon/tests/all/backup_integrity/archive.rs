@@ -53,6 +53,36 @@ fn a_restore_refuses_a_wrong_short_or_damaged_archive() {
 }
 
 #[test]
+fn a_second_restore_does_not_omit_the_commits_that_followed_the_first() {
+    let home = TestDir::new();
+    let archive = home.path("data-kept");
+    let mut server = serve_with_archive(&home, "data");
+    expect_success(&home.run("backup", &["data", "image"], &[]));
+    server.client().ok("SET a before");
+    assert!(server.stop().success());
+    std::fs::remove_dir_all(home.path("data")).unwrap();
+    expect_success(&home.run("restore", &["image", "data"], &["--log", text(&archive)]));
+    assert!(serve_with_archive(&home, "data").stop().success());
+    assert_eq!(restored_value(&home, "unwritten"), "before");
+
+    let mut server = serve_with_archive(&home, "data");
+    expect_success(&home.run("backup", &["data", "new-image"], &[]));
+    server.client().ok("SET a after");
+    assert!(server.stop().success());
+    let later = (SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 5).to_string();
+    let restore = |more: &[&str]| home.run("restore", &["image", "new"], &[&["--log", text(&archive)], more].concat());
+    let [_, advice] = [&["--until", &later][..], &[]].map(|more| {
+        let (status, stderr) = expect_failure(&restore(more));
+        assert!(status == 1 && stderr.contains("has replaced the backup's database"), "{stderr}");
+        stderr
+    });
+    expect_success(&restore(&["--until", advice.split_whitespace().last().unwrap()]));
+    assert_eq!(home.serve("new", &[]).client().text("GET a"), "before");
+    expect_success(&home.run("restore", &["new-image", "newest"], &["--log", text(&archive)]));
+    assert_eq!(home.serve("newest", &[]).client().text("GET a"), "after");
+}
+
+#[test]
 fn the_archive_follows_its_path_when_the_directory_or_the_file_is_replaced() {
     let home = TestDir::new();
     let mut server = serve_with_archive(&home, "data");
