@@ -186,11 +186,7 @@ impl Groups {
 
     /// Counts a backup of a cluster with one group. `None`: it has failed.
     pub fn record_backup(&self, report: Option<BackupReport>) {
-        let mut stats = self.backups.lock();
-        stats.is_failing = report.is_none();
-        stats.failed += u64::from(report.is_none());
-        stats.succeeded += u64::from(report.is_some());
-        stats.last = report.or(stats.last);
+        self.backups.lock().record(report, self.clock.wall_ms());
     }
 
     /// Has each leader write its group into the directory. Any node may coordinate that.

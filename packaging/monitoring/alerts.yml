@@ -26,8 +26,14 @@ groups:
         expr: corering_damaged_blocks > 0 or corering_cluster_damaged_replicas > 0
         labels: { severity: critical }
         annotations: { summary: "An SSTable block is corrupt. A cluster rebuilds the replica. Otherwise restore a backup, or salvage the database." }
+      # Among the cluster nodes of a job, only the one with the most recent backup counts.
       - alert: CoreringBackupFails
-        expr: corering_backup_failing == 1 or corering_backup_lost_ranges > 0
+        expr: >-
+          (corering_backup_failing == 1 or corering_backup_lost_ranges > 0) unless on (job, instance) (
+            (corering_backup_last_attempt_timestamp_seconds and on (job, instance) corering_cluster_nodes)
+            < on (job) group_left ()
+            max by (job) (corering_backup_last_attempt_timestamp_seconds and on (job, instance) corering_cluster_nodes)
+          )
         labels: { severity: warning }
         annotations: { summary: "The last backup failed or lacks keys." }
       # The metric is 0 after a restart, hence the maximum. One backup covers all cluster nodes of a job.

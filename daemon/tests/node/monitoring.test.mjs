@@ -103,6 +103,12 @@ test("each alert fires for its fault alone, and each query of the dashboard has 
             [...input(rules), { series: `${LAST_BACKUP}{job="corering",instance="alone"}`, values: "-100000+0x70" }],
             expect(firing, ['{alertname="CoreringBackupIsOld"}']),
         ),
+        // A node's failure is over once another node has made a backup. That of a standalone server is not.
+        scenario(input(rules, /backup_failing.*instance="[12]"/, "1+0"), expect(firing, [])),
+        scenario(
+            [...input(rules), { series: 'corering_backup_failing{job="corering",instance="alone"}', values: "1+0x70" }],
+            expect(firing, ['{alertname="CoreringBackupFails"}']),
+        ),
         // A new server has 26 hours for its first backup.
         scenario(
             [{ series: `${LAST_BACKUP}{job="corering",instance="new"}`, values: "0+0x1700" }],

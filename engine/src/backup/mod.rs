@@ -198,14 +198,14 @@ impl Engine {
                 let copier = TableCopier::new(executor, client.clock());
                 let result =
                     async { create::create_backup(&copier, &client, &host.fs_at(&dest)?, options).await }.await;
-                task_recorder.backup_ended(result.as_ref().ok().map(|backup| backup.report));
+                task_recorder.backup_ended(result.as_ref().ok().map(|backup| backup.report), client.clock().wall_ms());
                 done.complete(result);
             })
         });
         match workers.start(&**self.host(), "corering-image", task) {
             Ok(()) => backup,
             Err(error) => {
-                recorder.backup_ended(None);
+                recorder.backup_ended(None, self.client().clock().wall_ms());
                 Pending::ready(Err(error))
             }
         }

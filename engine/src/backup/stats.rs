@@ -18,10 +18,23 @@ pub struct BackupStats {
     pub failed: u64,
     /// The most recent backup failed.
     pub is_failing: bool,
+    /// When the most recent backup ended, in Unix milliseconds. Zero if there was none.
+    pub last_attempt_ms: u64,
     /// The report of the last successful backup.
     pub last: Option<BackupReport>,
     /// `None` without `keep_log`.
     pub archive: Option<ArchiveStats>,
+}
+
+impl BackupStats {
+    /// Counts a backup. `None`: it has failed.
+    #[doc(hidden)]
+    pub fn record(&mut self, report: Option<BackupReport>, wall_ms: u64) {
+        (self.is_failing, self.last_attempt_ms) = (report.is_none(), wall_ms);
+        self.failed += u64::from(report.is_none());
+        self.succeeded += u64::from(report.is_some());
+        self.last = report.or(self.last);
+    }
 }
 
 /// The state of the log archive (`keep_log`).
@@ -72,12 +85,8 @@ impl StatsRecorder {
         BackupStats { archive, ..stats }
     }
 
-    pub fn backup_ended(&self, report: Option<BackupReport>) {
-        let stats = &mut self.0.lock().stats;
-        stats.is_failing = report.is_none();
-        stats.failed += u64::from(report.is_none());
-        stats.succeeded += u64::from(report.is_some());
-        stats.last = report.or(stats.last);
+    pub fn backup_ended(&self, report: Option<BackupReport>, wall_ms: u64) {
+        self.0.lock().stats.record(report, wall_ms);
     }
 
     /// Records the outcome of an attempt to archive all commits before `began_ms`.

@@ -9,6 +9,9 @@ pub fn write(stats: &BackupStats, text: &mut Exposition) {
     text.sample("corering_backups_total", &[("outcome", "succeeded")], stats.succeeded);
     text.sample("corering_backups_total", &[("outcome", "failed")], stats.failed);
     text.single("corering_backup_failing", GAUGE, "1 if the most recent backup failed.", u8::from(stats.is_failing));
+    let help =
+        "Timestamp of the end of the most recent backup, in seconds since 1970; 0 if there was none since startup.";
+    text.single("corering_backup_last_attempt_timestamp_seconds", GAUGE, help, stats.last_attempt_ms as f64 / 1e3);
     let last = stats.last.unwrap_or_default();
     let help = "Timestamp of the last successful backup, in seconds since 1970; 0 if there was none since startup.";
     text.single("corering_backup_last_success_timestamp_seconds", GAUGE, help, last.wall_ms as f64 / 1e3);
