@@ -4,7 +4,7 @@
 use corering_exec::config;
 use corering_resp::Request;
 
-use super::table::CommandEntry;
+use super::table::{self, CommandEntry};
 use crate::command::spec::CommandGroup;
 
 pub const REDACTED: &[u8] = config::REDACTED.as_bytes();
@@ -26,7 +26,16 @@ pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize
         "migrate" => after(&[("auth", 1), ("auth2", 1), ("auth2", 2)]),
         "config|set" => after(&config::SECRET_SETTINGS.map(|name| (name, 1))),
         name if name.starts_with("session.") => vec![2],
-        // A GUARD can wrap any of these commands.
+        // Its command may be one that cannot be guarded.
+        "guard" => {
+            let is_guard = |start: &usize| request.arg(*start).eq_ignore_ascii_case(b"guard");
+            let Some(start) = (0..request.len()).step_by(3).find(|start| !is_guard(start)) else { return Vec::new() };
+            let wrapped = request.skip(start);
+            match table::find_for_request(wrapped) {
+                Some(inner) => secret_positions(inner, wrapped).into_iter().map(|position| start + position).collect(),
+                None => after(&[("session", 2)]),
+            }
+        }
         name if entry.command.group == CommandGroup::Lock || name.starts_with("key.") => after(&[("session", 2)]),
         _ => Vec::new(),
     }
@@ -37,7 +46,6 @@ mod tests {
     use corering_resp::OwnedRequest;
 
     use super::*;
-    use crate::command::table;
 
     fn hidden(line: &str) -> Vec<usize> {
         let owned = OwnedRequest::from_args(&line.split(' ').map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>());
@@ -56,6 +64,10 @@ mod tests {
         assert_eq!(hidden("SESSION.USE 00ff secret"), [2]);
         assert_eq!(hidden("LOCK.ACQUIRE name SESSION 00ff secret"), [4]);
         assert_eq!(hidden("LOCK.ACQUIRE session SESSION 00ff secret"), [3, 4], "a name that looks like the option");
+        assert_eq!(hidden("GUARD a 1 GUARD b 2 AUTH user pw"), [7, 8]);
+        assert_eq!(hidden("GUARD a 1 MIGRATE host 1 key 0 10 AUTH pw"), [10]);
+        assert_eq!(hidden("GUARD a 1 KEY.SEQ prefix value SESSION 00ff secret"), [8]);
+        assert!(hidden("GUARD a 1 GUARD").is_empty());
         assert!(hidden("GET auth").is_empty());
     }
 }
