@@ -281,8 +281,16 @@ fn format_status_table(status: &Value) -> String {
             None => ("silent", String::new()),
             Some(0) if items(status, "unready").contains(number) => ("unready", "-".to_owned()),
             Some(0) => ("in-sync", "-".to_owned()),
-            Some(1) => ("lagging", "1 entry".to_owned()),
-            Some(entries) => (if entries < 1000 { "lagging" } else { "syncing" }, format!("{entries} entries")),
+            Some(entries) => {
+                // A voter that is not ready has older entries left than those in flight. Nobody checks a learner.
+                let keeps_up = text(field(node, "does")) == "votes" && !items(status, "unready").contains(number);
+                let replica = match entries {
+                    1000.. => "syncing",
+                    _ if keeps_up => "in-sync",
+                    _ => "lagging",
+                };
+                (replica, if entries == 1 { "1 entry".to_owned() } else { format!("{entries} entries") })
+            }
         };
         let [number, address, version, role] =
             ["node", "address", "version", "does"].map(|name| text(field(node, name)));
@@ -326,14 +334,18 @@ mod tests {
             node(0, "leads", Value::Integer(0)),
             node(1, "votes", Value::Integer(3)),
             node(2, "follows", Value::Null),
+            node(3, "votes", Value::Integer(1)),
         ];
-        let status = Value::Map(vec![(text("nodes"), Value::Array(nodes)), (text("advice"), text("all is well"))]);
+        let unready = (text("unready"), Value::Array(vec![Value::Integer(1)]));
+        let status =
+            Value::Map(vec![(text("nodes"), Value::Array(nodes)), unready, (text("advice"), text("all is well"))]);
         assert_eq!(
             format_status_table(&status),
             "node  address                version  role     replica  behind\n\
              0     10.0.0.0:6380          0.1.0    leads    in-sync  -\n\
              1     10.0.0.1:6380          0.1.0    votes    lagging  3 entries\n\
-             2     10.0.0.2:6380          0.1.0    follows  silent\n\nall is well\n"
+             2     10.0.0.2:6380          0.1.0    follows  silent\n\
+             3     10.0.0.3:6380          0.1.0    votes    in-sync  1 entry\n\nall is well\n"
         );
     }
 }
