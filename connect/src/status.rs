@@ -403,7 +403,7 @@ mod tests {
             TxError::RangeChanged,
             TxError::Kept { key: b"k".as_slice().into() },
             TxError::Wounded,
-            TxError::Ended { how: "it was committed" },
+            TxError::Ended { how: "its commit was already requested" },
             TxError::TooOld { age_ms: 2, max_ms: 1 },
             TxError::TooLarge { what: "reads", used: 2, max: 1 },
             TxError::NoSavepoint { number: 1 },

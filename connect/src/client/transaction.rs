@@ -123,9 +123,9 @@ impl Transaction {
         let wait =
             if matches!(op, TxOp::GetForUpdate { .. } | TxOp::WaitTurn) { Duration::MAX } else { Duration::ZERO };
         let is_open = match op {
-            TxOp::Commit => self.ended.set("it was committed").or_else(|_| self.check_open()),
+            TxOp::Commit => self.ended.set("its commit was already requested").or_else(|_| self.check_open()),
             TxOp::Rollback => self.ended.set("it was rolled back").or_else(|_| self.check_open()),
-            TxOp::Prepare { .. } => self.ended.set("it was prepared").or_else(|_| self.check_open()),
+            TxOp::Prepare { .. } => self.ended.set("its prepare was already requested").or_else(|_| self.check_open()),
             TxOp::Usage => Ok(()),
             _ => self.check_open(),
         };

@@ -316,7 +316,7 @@ fn each_misuse_gets_its_error_code() {
     ] {
         let line = line.replace("{}", &id);
         let text = client.text(&line);
-        assert_eq!(text, "NOTX the transaction has ended: it was committed; begin another", "{line}");
+        assert_eq!(text, "NOTX the transaction has ended: its commit was already requested; begin another", "{line}");
     }
     let unknown = "f123456789abcdef0123456789abcdef";
     assert_error(&mut client, &format!("TX.COMMIT {unknown}"), "NOTX");

@@ -85,7 +85,9 @@ fn a_cross_shard_commit_is_atomic_and_survives_a_reopen() {
             let found = client.get(KS, key).unwrap().unwrap();
             assert_eq!((&found.bytes[..], found.version), (&b"new"[..], commit));
         }
-        assert_tx_error(tx.commit().wait(), |r| matches!(r, TxError::Ended { how: "it was committed" }));
+        assert_tx_error(tx.commit().wait(), |r| {
+            matches!(r, TxError::Ended { how: "its commit was already requested" })
+        });
         assert_tx_error(tx.put(KS, b"k", b"v"), |r| matches!(r, TxError::Ended { .. }));
         assert_tx_error(tx.rollback(), |r| matches!(r, TxError::Ended { .. }));
         assert_eq!(client.fate(tx.id()).wait().unwrap(), Fate::Committed(commit));

@@ -425,8 +425,8 @@ impl Transaction {
 }
 
 /// The end reason of a transaction whose commit was requested.
-const COMMITTED: &str = "it was committed";
-const PREPARED: &str = "it was prepared";
+const COMMITTED: &str = "its commit was already requested";
+const PREPARED: &str = "its prepare was already requested";
 
 /// The undo data of a savepoint: the previous buffered write of each key, or `None` if there was
 /// none.
