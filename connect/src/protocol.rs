@@ -16,6 +16,9 @@ pub const VERSION: u32 = 1;
 pub const FRAME_BYTES_MAX: usize = 2 * VALUE_LEN_MAX + (1 << 20);
 /// The id of a request that gets no reply.
 pub const NO_REPLY: u64 = 0;
+/// The id of a reply that no request has asked for: the addresses of the nodes, as in the reply to `CALLS`,
+/// after they have changed. A client of an earlier release ignores it.
+pub const NODES_NOTICE: u64 = u64::MAX - 1;
 /// A wait without a limit.
 pub const FOREVER: u64 = u64::MAX;
 /// A page of a cursor, watch or load ends once it has this size.
@@ -55,7 +58,7 @@ pub(crate) use message;
 /// Precedes the cluster's id, in hexadecimal, in the reply to `CALLS`. A client of an earlier release
 /// ignores this word, because it is not an address.
 pub const CLUSTER_ID: &str = "cluster=";
-/// The same for the id of the database of a single server, or of a node's replica of the root group.
+/// The same for the id of the database of a single server, or of the one on which a cluster was started.
 pub const DATABASE_ID: &str = "database=";
 /// The same for a random id of a single server's process, for the last commit that it found at its start, and
 /// for the number after which its own commits begin.

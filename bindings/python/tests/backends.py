@@ -51,8 +51,8 @@ def tool(*arguments: object) -> str:
 
 
 class Server:
-    def __init__(self, path: Path, *flags: object, host: str = "127.0.0.1", wrapper: Sequence[str] = ()) -> None:
-        self.path, self.host, self.port = path, host, free_port()
+    def __init__(self, path: Path, *flags: object, host: str = "127.0.0.1", port: int = 0, wrapper: Sequence[str] = ()) -> None:
+        self.path, self.host, self.port = path, host, port or free_port()
         self.address = f"{host}:{self.port}"
         self.url = f"corering://{self.address}"
         self._port_file = path.with_suffix(".port")

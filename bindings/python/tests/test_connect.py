@@ -348,19 +348,76 @@ def test_a_handle_does_not_leave_its_single_server(server: Server, tmp_path: Pat
             assert db[b"k"] == b"v"
 
 
-def test_a_handle_follows_its_single_server_into_a_cluster(tmp_path: Path) -> None:
+@pytest.mark.parametrize("knows_the_others", [False, True])
+def test_a_handle_follows_its_single_server_into_a_cluster(tmp_path: Path, knows_the_others: bool) -> None:
     with contextlib.ExitStack() as stack:
         handles: list[corering.Database] = []
+        ports = {name: free_port() for name in "012"}
 
         def start(path: Path, *flags: object) -> Server:
-            node = Server(path, *flags)
+            node = Server(path, *flags, port=ports[path.name])
             if not flags:
-                handles.append(stack.enter_context(corering.connect(f"{node.url},127.0.0.1:{free_port()}")))
+                others = [ports["1"], ports["2"]] if knows_the_others else [free_port()]
+                handles.append(stack.enter_context(corering.connect(node.url + "".join(f",127.0.0.1:{port}" for port in others))))
                 handles[0][b"k"] = b"v"
             return node
 
-        stack.enter_context(cluster(tmp_path / "cluster", start)).fail_over()
+        nodes = stack.enter_context(cluster(tmp_path / "cluster", start))
+        if knows_the_others:
+            nodes.nodes[0].kill()
+        else:
+            nodes.fail_over()
         assert handles[0][b"k"] == b"v"
+
+
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_a_handle_learns_of_nodes_that_join(tmp_path: Path, is_idle: bool) -> None:
+    with contextlib.ExitStack() as stack:
+        first: list[Server] = []
+        handles: list[corering.Database] = []
+
+        def start(path: Path, *flags: object) -> Server:
+            if flags and not handles:
+                handles.append(stack.enter_context(corering.connect(first[0].url)))
+            first.append(Server(path, *flags))
+            return first[-1]
+
+        stack.enter_context(cluster(tmp_path / "cluster", start))
+        (db,) = handles
+        # The server looks for new nodes once a second.
+        with corering.connect(first[0].url) as other:
+            assert (other if is_idle else db).queue("empty").receive(timeout=3) == []
+        first[0].kill()
+        assert db.incr(b"n") == 1
+
+
+def test_a_watch_that_has_all_changes_outlasts_the_start_of_a_cluster(server: Server) -> None:
+    with corering.connect(server.url) as db, db.watch(prefix=b"k") as watch:
+        missed = db.put(b"other", b"")
+        db[b"k1"] = b""
+        assert watch.next(30)
+        tool("cluster", "start", "--url", f"redis://{server.address}")
+        db[b"k2"] = b""
+        event = watch.next(30)
+        assert event is not None and [change.key for change in event.changes] == [b"k2"]
+        with pytest.raises(corering.CompactedError), db.watch(prefix=b"k", since=missed) as late:
+            late.next(30)
+
+
+def test_the_copy_of_a_killed_database_repeats_no_fencing_token(server: Server, tmp_path: Path) -> None:
+    def token() -> int:
+        with corering.connect(server.url) as db, db.lock("l") as lock:
+            return lock.token
+
+    before = token()
+    server.kill()
+    shutil.copytree(server.path, tmp_path / "copy", ignore=shutil.ignore_patterns("control"))
+    server.start()
+    lost = token()
+    server.close()
+    (tmp_path / "copy").rename(server.path)
+    server.start()
+    assert before < lost < token()
 
 
 def test_calls_with_short_deadlines_leave_a_frozen_leader(tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ use crate::engine::runtime::host::SystemClock;
 use crate::engine::slots::SLOTS;
 use crate::engine::wire::Wire;
 use crate::groups::is_unavailable;
-use crate::protocol::{Effect, Header, ReplyFrame, Request, Welcome};
+use crate::protocol::{Effect, Header, NODES_NOTICE, ReplyFrame, Request, Welcome};
 use crate::signals::without_signals;
 use crate::status::corering_status::*;
 use crate::{Error, Result};
@@ -133,7 +133,7 @@ impl Channel {
     }
 
     fn learn_from(&self, other: &Channel) {
-        self.dialer.first_nodes.get_or_init(|| other.dialer.first_nodes.get().cloned().unwrap_or_default());
+        self.dialer.first_nodes.get_or_init(|| other.dialer.known_nodes());
         other.welcome.get().inspect(|welcome| _ = self.welcome.set(Welcome::clone(welcome)));
         self.clock_offset_ms.store(other.clock_offset_ms.load(Relaxed), Relaxed);
     }
@@ -231,7 +231,7 @@ impl Channel {
         if state.calls.open.is_empty() && state.buffer.is_some() {
             state.next_sweep = now + TICK;
             if state.link.as_mut().is_ok_and(|link| !link.resume(now)) {
-                state.lose_link(Error::disconnected("the server closed the connection"), now);
+                self.read_to_end(&mut state, now);
             }
         }
         let (id, effect) = (self.new_id(), request.effect());
@@ -444,11 +444,25 @@ impl Channel {
         lock(&self.state)
     }
 
+    /// Gives up an idle link that the server has closed. It may have named new nodes before.
+    fn read_to_end(&self, state: &mut State, now: Instant) {
+        let mut buffer = [0; 4096];
+        while let Ok(link) = &state.link
+            && let Ok(len @ 1..) = link::read(&link.socket, &mut buffer)
+            && self.dispatch(state, &buffer[..len], now).is_ok()
+        {}
+        state.lose_link(Error::disconnected("the server closed the connection"), now);
+    }
+
     fn dispatch(&self, state: &mut State, bytes: &[u8], now: Instant) -> Result<()> {
         let Ok(link) = &mut state.link else { return Ok(()) };
         link.feed(bytes, now)?;
         let (mut rest, mut repeated) = (&link.input[..], Vec::new());
         while let Some(ReplyFrame { id, wall_ms, result }) = ReplyFrame::take(&mut rest)? {
+            if let (NODES_NOTICE, Ok(nodes), Target::Servers { .. }) = (id, &result, &self.dialer.target) {
+                link.liveness = self.dialer.learn_nodes(&String::from_utf8_lossy(nodes));
+                continue;
+            }
             self.replies.fetch_add(1, Relaxed);
             if result.as_ref().is_err_and(|error| error.status == CORERING_ERROR_DISCONNECTED && is_unavailable(error))
                 && state.calls.open.get(&id).is_some_and(|entry| entry.may_wait_again(now, self.dialer.options.timeout))

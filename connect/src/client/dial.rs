@@ -290,13 +290,23 @@ impl Dialer {
         }
         let nodes = line.strip_prefix("+OK").ok_or_else(|| refusal(&line))?;
         self.identity.check_server(addresses, nodes)?;
-        let nodes: Vec<String> = nodes.split(' ').filter_map(with_port).take(ADDRESSES_MAX).collect();
-        self.first_nodes.get_or_init(|| nodes.clone());
-        lock(&self.nodes).clone_from(&nodes);
-        if nodes.len() > 1 {
-            link.liveness = Liveness::Answers(CLUSTER_SILENCE_MAX);
-        }
+        link.liveness = self.learn_nodes(nodes);
         self.greet(state, link, deadline)
+    }
+
+    /// Takes the addresses among a server's words. Returns how long a link to that server may be silent.
+    pub fn learn_nodes(&self, words: &str) -> Liveness {
+        let nodes: Vec<String> = words.split(' ').filter_map(with_port).take(ADDRESSES_MAX).collect();
+        self.first_nodes.get_or_init(|| nodes.clone());
+        let silence_max = if nodes.len() > 1 { CLUSTER_SILENCE_MAX } else { SERVER_SILENCE_MAX };
+        *lock(&self.nodes) = nodes;
+        Liveness::Answers(silence_max)
+    }
+
+    /// The nodes that another dialer should start with. Waits for no lock, which a fork may have left held.
+    pub fn known_nodes(&self) -> Vec<String> {
+        let latest = self.nodes.try_lock().ok().map(|nodes| nodes.clone()).filter(|nodes| !nodes.is_empty());
+        latest.or_else(|| self.first_nodes.get().cloned()).unwrap_or_default()
     }
 
     fn dial_owner(

@@ -34,7 +34,7 @@ use crate::engine::replication::ReadLevel;
 use crate::engine::runtime::{Executor, LocalFuture};
 use crate::engine::wire::Wire;
 use crate::engine::{Client, Durability, Engine, KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
-use crate::protocol::{FRAME_BYTES_MAX, Hello, VERSION, Welcome, take_frame};
+use crate::protocol::{FRAME_BYTES_MAX, Hello, NODES_NOTICE, VERSION, Welcome, take_frame};
 use crate::status::corering_status::*;
 use crate::{Error, Result};
 
@@ -115,6 +115,11 @@ pub trait Host {
         Vec::new()
     }
 
+    /// The addresses of a cluster's nodes, separated by spaces, unless the client has got the same before.
+    fn changed_nodes(&self) -> Option<String> {
+        None
+    }
+
     fn on_call(&self) {}
 
     fn admit_object(&self) -> ObjectAdmission {
@@ -185,7 +190,9 @@ pub fn serve<'a>(
                 request_bytes_max: session.host.request_bytes_max().min(FRAME_BYTES_MAX),
             };
             session.reply(1, Ok(welcome.to_wire()));
-            or(receive_calls(&session, welcome.request_bytes_max), send_replies(&session)).await
+            // What the first two reply is sent in the same poll.
+            let replies = or(receive_calls(&session, welcome.request_bytes_max), announce_nodes(&session));
+            or(replies, send_replies(&session)).await
         };
         or(supervise(&session), async { _ = run.await }).await;
         close();
@@ -260,6 +267,16 @@ async fn receive_calls(session: &Rc<Session>, bytes_max: usize) -> Option<()> {
         input.drain(..input.len() - rest.len());
         if input.is_empty() {
             input.shrink_to(BUFFER_BYTES);
+        }
+    }
+}
+
+/// A client needs the address of a node that has joined before its own node fails.
+async fn announce_nodes(session: &Session) -> Option<()> {
+    loop {
+        session.executor.sleep(Duration::from_secs(1)).await;
+        if let Some(nodes) = session.host.changed_nodes() {
+            session.reply(NODES_NOTICE, Ok(nodes.into_bytes()));
         }
     }
 }

@@ -402,6 +402,12 @@ impl Cluster for Node {
         &self.catalog
     }
 
+    fn client_addresses(&self) -> Vec<String> {
+        let mut members = self.root_group.status().members;
+        members.sort_by_key(|member| member.node);
+        members.iter().filter_map(NodeInfo::from_member).map(|info| info.client_address).collect()
+    }
+
     fn report(&self) -> ClusterReport {
         let mut status = self.root_group.status();
         let running = |(node, address, transfer): &(NodeId, String, Weak<SnapshotTransfer>)| {

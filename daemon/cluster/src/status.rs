@@ -122,6 +122,8 @@ pub trait Cluster: Send + Sync {
     fn catalog(&self) -> &Arc<Catalog>;
     fn groups(&self) -> &Arc<Groups>;
     fn report(&self) -> ClusterReport;
+    /// The addresses at which the nodes serve clients, in the order of their numbers. Cheaper than a report.
+    fn client_addresses(&self) -> Vec<String>;
     /// These two act on all groups of a cluster that has grown, and block.
     fn back_up_groups(&self, options: ClusterBackupOptions) -> Result<BackupReport, String>;
     fn maintain_groups(&self, task: Task) -> Result<(), String>;

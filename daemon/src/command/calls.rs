@@ -59,7 +59,8 @@ fn calls<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
             4 => GroupId(parse_i64(request.arg(3)).and_then(|slot| slot.try_into().ok()).ok_or(CommandError::SYNTAX)?),
             _ => return Err(CommandError::SYNTAX),
         };
-        let (greeting, shared) = greeting(session, group, is("leader"))?;
+        let nodes = node_addresses(&session.thread().shared);
+        let (greeting, shared) = greeting(session, &nodes, group, is("leader"))?;
         let leading = group_of(&shared);
         if leading.is_none() && shared.engine.client().slots().is_some() {
             return Err(NO_LEADER);
@@ -75,6 +76,7 @@ fn calls<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
             shared: Arc::clone(&shared),
             group,
             leading,
+            nodes: RefCell::new(nodes),
             thread: Rc::clone(&thread),
             connection: Rc::clone(&connection),
         });
@@ -93,8 +95,18 @@ fn calls<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
     })
 }
 
-/// `OK`, and the database's id, or a cluster's and the client addresses of its nodes. Also returns the engine that serves the connection.
-fn greeting(session: &Session, group: GroupId, needs_leader: bool) -> Result<(String, Arc<Shared>), CommandError> {
+/// The client addresses of a cluster's nodes, separated by spaces.
+fn node_addresses(shared: &Shared) -> String {
+    shared.cluster.as_ref().map(|cluster| cluster.client_addresses().join(" ")).unwrap_or_default()
+}
+
+/// `OK`, and the database's id, or a cluster's and its `nodes`. Also returns the engine that serves the connection.
+fn greeting(
+    session: &Session,
+    nodes: &str,
+    group: GroupId,
+    needs_leader: bool,
+) -> Result<(String, Arc<Shared>), CommandError> {
     let root = &session.thread().shared;
     let Some(cluster) = session.cluster() else {
         let gone = CommandError::fixed("ERR this server is not a cluster with several groups; connect again");
@@ -113,12 +125,13 @@ fn greeting(session: &Session, group: GroupId, needs_leader: bool) -> Result<(St
     } else {
         root.led_groups.lock().get(&group).and_then(Weak::upgrade)
     };
-    let (groups, report) = (cluster.groups(), cluster.report());
+    let groups = cluster.groups();
     let shared = match own.filter(|own| !own.is_follower() && !own.services.is_stopping()) {
         Some(own) => own,
         // The root group's leader has no placeholder engine, and so reads from no other group's replica.
         None if !needs_leader && root.is_follower() && groups.replica(group).is_some() => Arc::clone(root),
         None => {
+            let report = cluster.report();
             let leader = groups
                 .leader_of(group)
                 .and_then(|(leader, _)| report.nodes.iter().find(|node| node.number == leader.0));
@@ -129,17 +142,22 @@ fn greeting(session: &Session, group: GroupId, needs_leader: bool) -> Result<(St
             return Err(CommandError::text(format!("REDIRECT {}", leader.address)));
         }
     };
-    let replica = || Some(cluster.root_reads().reader()?.engine().report().db_id);
-    let database = if root.is_follower() { replica() } else { Some(root.engine.report().db_id) };
+    let own_database = || match root.is_follower() {
+        true => Some(cluster.root_reads().reader()?.engine().report().db_id),
+        false => Some(root.engine.report().db_id),
+    };
+    let database = cluster.catalog().current().first_database().or_else(own_database);
     let database = database.map(|id| format!(" {DATABASE_ID}{id:x}")).unwrap_or_default();
     let line = format!("OK {CLUSTER_ID}{:x}{database}", groups.cluster_id());
-    Ok((report.nodes.iter().fold(line, |line, node| format!("{line} {}", node.address)), shared))
+    Ok((format!("{line} {nodes}"), shared))
 }
 
 struct Caller {
     shared: Arc<Shared>,
     group: GroupId,
     leading: Option<Group>,
+    /// The addresses that the client knows.
+    nodes: RefCell<String>,
     thread: Rc<ServerThread>,
     connection: Rc<Connection>,
     /// The user at the start of the connection.
@@ -254,6 +272,11 @@ impl Host for Caller {
     fn known_groups(&self) -> Vec<u16> {
         let Some(cluster) = &self.shared.cluster else { return Vec::new() };
         cluster.groups().slot_map().ranges().iter().map(|slots| slots.start()).collect()
+    }
+
+    fn changed_nodes(&self) -> Option<String> {
+        let nodes = node_addresses(&self.shared);
+        (self.nodes.replace(nodes.clone()) != nodes).then_some(nodes)
     }
 
     fn on_call(&self) {

@@ -17,7 +17,7 @@ use parking_lot::{Condvar, Mutex};
 use serde_json::{Value, json};
 
 use super::proposer::Answer;
-use super::snapshot::{Decision, LIBRARY, Proposal, Snapshot};
+use super::snapshot::{Decision, FIRST_DATABASE, LIBRARY, Proposal, Snapshot};
 use super::{
     Arrival, Catalog, INSTALL_TIMEOUT, LocalChange, POLL_INTERVAL, RETRY_INTERVAL, configured, records, store,
 };
@@ -78,6 +78,7 @@ fn create(catalog: &Catalog, client: &Client) -> Result<(), Error> {
     let (stored, access) = (store::load(client, catalog.cluster_id())?, catalog.peers.access.get());
     let mut first = Snapshot { version: 1, rights_version: 1, entries: stored.entries.clone() };
     first.entries.retain(|key, _| key.starts_with(LIBRARY));
+    first.entries.insert(FIRST_DATABASE.into(), client.database_id().to_le_bytes().into());
     first.entries.extend(records::to_entries(&access.users, &access.settings));
     for listener in catalog.listeners.lock().iter().filter_map(Weak::upgrade) {
         first.entries.extend(listener.loaded_scripts());

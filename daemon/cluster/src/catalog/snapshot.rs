@@ -19,6 +19,8 @@ pub const SETTING: &[u8] = b"catalog/setting/";
 pub const SCRIPT: &[u8] = b"catalog/script/";
 /// Writing this key deletes all scripts. The value is the version that did so.
 pub const SCRIPT_FLUSH: &[u8] = b"catalog/script-flush";
+/// The value is the id of the database on which the cluster was started. Every replica has an id of its own.
+pub const FIRST_DATABASE: &[u8] = b"catalog/first-database";
 /// Followed by a name. A standalone server stores its function libraries under the same keys.
 pub const LIBRARY: &[u8] = b"library/";
 /// The limit of a server's script cache.
@@ -66,6 +68,11 @@ impl Snapshot {
     pub fn with_prefix<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = (&'a [u8], &'a Bytes)> {
         let from = self.entries.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
         from.map_while(move |(key, value)| Some((key.strip_prefix(prefix)?, value)))
+    }
+
+    /// `None` in a catalog that an earlier release has created.
+    pub fn first_database(&self) -> Option<u64> {
+        self.entries.get(FIRST_DATABASE)?.first_chunk().copied().map(u64::from_le_bytes)
     }
 
     /// Whether a request that a node admitted at `version` was checked against these rights.
@@ -119,7 +126,7 @@ impl Snapshot {
     /// The part that a node needs to check its clients before it has found a leader.
     pub(super) fn rights_only(&self) -> Snapshot {
         let mut entries = self.entries.clone();
-        entries.retain(|key, _| key.starts_with(USER) || key.starts_with(SETTING));
+        entries.retain(|key, _| key.starts_with(USER) || key.starts_with(SETTING) || **key == *FIRST_DATABASE);
         Snapshot { entries, ..*self }
     }
 
