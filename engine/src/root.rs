@@ -37,7 +37,7 @@ const CLOCK_MS_MAX: u64 = 1 << 42;
 
 /// The longest time for which a database that is ahead of the clock moves on while it is closed. A
 /// clock that was wrong by decades must not use up the numbers.
-const CLOSED_MS_MAX: u64 = 24 * 3600 * 1000;
+const CLOSED_MS_MAX: u64 = 30 * 24 * 3600 * 1000;
 
 /// How far a restored database's commit numbers start above both the original's known reservation
 /// and the wall clock. Each later crash of the original may have skipped [`RESERVED_COMMITS`]
