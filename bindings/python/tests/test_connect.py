@@ -370,15 +370,18 @@ def test_a_handle_follows_its_single_server_into_a_cluster(tmp_path: Path, knows
         assert handles[0][b"k"] == b"v"
 
 
-@pytest.mark.parametrize("is_idle", [False, True])
-def test_a_handle_learns_of_nodes_that_join(tmp_path: Path, is_idle: bool) -> None:
+@pytest.mark.parametrize("use", ["calls", "idle", "reads beside a broken link to the leader"])
+def test_a_handle_learns_of_nodes_that_join(tmp_path: Path, use: str) -> None:
     with contextlib.ExitStack() as stack:
         first: list[Server] = []
         handles: list[corering.Database] = []
 
         def start(path: Path, *flags: object) -> Server:
             if flags and not handles:
-                handles.append(stack.enter_context(corering.connect(first[0].url)))
+                handles.append(stack.enter_context(corering.connect(first[0].url, reads="any")))
+                if use.startswith("reads"):
+                    first[0].kill()
+                    first[0].start()
             first.append(Server(path, *flags))
             return first[-1]
 
@@ -386,7 +389,9 @@ def test_a_handle_learns_of_nodes_that_join(tmp_path: Path, is_idle: bool) -> No
         (db,) = handles
         # The server looks for new nodes once a second.
         with corering.connect(first[0].url) as other:
-            assert (other if is_idle else db).queue("empty").receive(timeout=3) == []
+            assert (db if use == "calls" else other).queue("empty").receive(timeout=3) == []
+        if use.startswith("reads"):
+            assert db.get(b"n") is None
         first[0].kill()
         assert db.incr(b"n") == 1
 

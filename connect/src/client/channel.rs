@@ -460,7 +460,7 @@ impl Channel {
         let (mut rest, mut repeated) = (&link.input[..], Vec::new());
         while let Some(ReplyFrame { id, wall_ms, result }) = ReplyFrame::take(&mut rest)? {
             if let (NODES_NOTICE, Ok(nodes), Target::Servers { .. }) = (id, &result, &self.dialer.target) {
-                link.liveness = self.dialer.learn_nodes(&String::from_utf8_lossy(nodes));
+                link.liveness = self.dialer.add_nodes(&String::from_utf8_lossy(nodes));
                 continue;
             }
             self.replies.fetch_add(1, Relaxed);

@@ -54,7 +54,7 @@ pub struct Dialer {
     pub transient_sessions: Mutex<SessionList>,
     /// The cluster's nodes at the first connection. A forked child can read this without a lock.
     pub first_nodes: OnceLock<Vec<String>>,
-    /// The cluster's nodes, as the last one reported them to the dialer of any group.
+    /// The cluster's nodes, as they were reported to any dialer of the handle.
     nodes: Arc<Mutex<Vec<String>>>,
     client: u128,
     state: Mutex<DialState>,
@@ -104,6 +104,14 @@ fn attempt_timeout(deadline: Instant, is_last: bool) -> Duration {
     share.clamp(Duration::from_millis(1), ATTEMPT_TIMEOUT)
 }
 
+fn addresses_in(words: &str) -> Vec<String> {
+    words.split(' ').filter_map(with_port).take(ADDRESSES_MAX).collect()
+}
+
+fn liveness_among(nodes: &[String]) -> Liveness {
+    Liveness::Answers(if nodes.len() > 1 { CLUSTER_SILENCE_MAX } else { SERVER_SILENCE_MAX })
+}
+
 /// Sends a RESP command whose reply is one line.
 fn command(link: &mut Link, words: &[&[u8]], deadline: Instant) -> Result<String> {
     link.output.extend(format!("*{}\r\n", words.len()).bytes());
@@ -146,14 +154,19 @@ impl Dialer {
         }
     }
 
+    /// Returns a dialer for another connection of the same handle. What either learns of the nodes serves both.
+    pub fn sibling(&self, target: Target) -> Dialer {
+        let new = Dialer::new(target, self.options.clone(), self.keyspaces.clone(), Arc::clone(&self.identity));
+        Dialer { nodes: Arc::clone(&self.nodes), ..new }
+    }
+
     /// Returns a dialer for a data group of the same cluster.
     pub fn for_group(&self, first_slot: u16) -> Dialer {
         let mut target = self.target.clone();
         if let Target::Servers { group, .. } = &mut target {
             *group = Some(first_slot);
         }
-        let new = Dialer::new(target, self.options.clone(), self.keyspaces.clone(), Arc::clone(&self.identity));
-        Dialer { nodes: Arc::clone(&self.nodes), ..new }
+        self.sibling(target)
     }
 
     pub fn is_read_only(&self) -> bool {
@@ -290,17 +303,21 @@ impl Dialer {
         }
         let nodes = line.strip_prefix("+OK").ok_or_else(|| refusal(&line))?;
         self.identity.check_server(addresses, nodes)?;
-        link.liveness = self.learn_nodes(nodes);
+        let nodes = addresses_in(nodes);
+        link.liveness = liveness_among(&nodes);
+        self.first_nodes.get_or_init(|| nodes.clone());
+        *lock(&self.nodes) = nodes;
         self.greet(state, link, deadline)
     }
 
-    /// Takes the addresses among a server's words. Returns how long a link to that server may be silent.
-    pub fn learn_nodes(&self, words: &str) -> Liveness {
-        let nodes: Vec<String> = words.split(' ').filter_map(with_port).take(ADDRESSES_MAX).collect();
-        self.first_nodes.get_or_init(|| nodes.clone());
-        let silence_max = if nodes.len() > 1 { CLUSTER_SILENCE_MAX } else { SERVER_SILENCE_MAX };
-        *lock(&self.nodes) = nodes;
-        Liveness::Answers(silence_max)
+    /// Takes a server's notice of new addresses, and returns the liveness of the link to it. The other
+    /// addresses are kept, because the notice may have lain unread on an idle link.
+    pub fn add_nodes(&self, notice: &str) -> Liveness {
+        let (named, known) = (addresses_in(notice), &mut *lock(&self.nodes));
+        known.retain(|node| !named.contains(node));
+        known.splice(..0, named.iter().cloned());
+        known.truncate(ADDRESSES_MAX);
+        liveness_among(&named)
     }
 
     /// The nodes that another dialer should start with. Waits for no lock, which a fork may have left held.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::call::Object;
 use super::channel::{Channel, set_deadline};
-use super::dial::{Dialer, Target};
+use super::dial::Target;
 use super::{Call, Connection, lock};
 use crate::engine::replication::ReadLevel;
 use crate::engine::wire::Wire;
@@ -28,15 +28,14 @@ pub(super) struct Replica {
 
 impl Replica {
     pub fn beside(leader: &Channel) -> Result<Option<Replica>> {
-        let (mut target, options) = (leader.dialer.target.clone(), leader.dialer.options.clone());
+        let (mut target, options) = (leader.dialer.target.clone(), &leader.dialer.options);
         match &mut target {
             Target::Servers { accepts_follower, .. } if options.read_level != ReadLevel::Strong => {
                 *accepts_follower = true
             }
             _ => return Ok(None),
         }
-        let Dialer { keyspaces, identity, .. } = &leader.dialer;
-        let channel = Channel::new(Dialer::new(target, options, keyspaces.clone(), Arc::clone(identity)))?;
+        let channel = Channel::new(leader.dialer.sibling(target))?;
         Ok(Some(Replica { channel, synced_replies: AtomicU64::new(0), unused_until: Mutex::new(Instant::now()) }))
     }
 
