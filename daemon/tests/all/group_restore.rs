@@ -99,6 +99,8 @@ fn encrypted_shares_become_one_cluster_and_wrong_ones_are_refused() {
     assert_refused(&new, 3, &joining, "an old copy of a node");
     expect(&mut Client::connect(new.port(1)), "MGET a b => TopSecret 2\nMSET c 3 d 4 => OK\nDBSIZE => 4");
     assert!(tokens(&new, "lock").iter().min() > issued.iter().max());
+    let refusal = tool(1, &["cluster", "drain", "1", "--port", &new.port(0).to_string()], &[]);
+    assert!(refusal.contains("its only voter") && !admin(&new, &[]).contains("is drained"), "{refusal}");
     assert_eq!([0, 1].map(|node| leaks(new.dir(node))).concat(), "");
 }
 

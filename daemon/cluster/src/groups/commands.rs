@@ -190,6 +190,17 @@ fn check_quorums(node: &Node, leaving: NodeId) -> Result<(), String> {
     weak.map_or(Ok(()), |(group, _)| Err(format!("group {group} would stop without node {leaving}")))
 }
 
+/// With two nodes, the second replica of a group stays a learner, so nothing replaces its only voter.
+fn check_votes_can_move(groups: &Groups, leaving: NodeId, nodes: usize) -> Result<(), String> {
+    let view = groups.view();
+    match view.groups.iter().find(|(_, group)| nodes == 2 && group.members.voters == [leaving]) {
+        Some((group, _)) => {
+            Err(format!("group {group} would stop without node {leaving}, its only voter: add a third node"))
+        }
+        None => Ok(()),
+    }
+}
+
 /// Whether the balancer will take a group's replica from a drained node: another node can take it,
 /// or has just become a voter in its place.
 fn will_leave(drained: NodeId, voters: &[NodeId], active: &[NodeId], replicas: usize) -> bool {
@@ -204,6 +215,7 @@ pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
         return crate::drain::drain(node, name);
     }
     let target = members::find(&status, name).map_err(Refusal::Refused)?;
+    check_votes_can_move(groups, target.node, status.members.len()).map_err(Refusal::Refused)?;
     if !is_drained(target) {
         crate::drain::drain(node, name)?;
     }
