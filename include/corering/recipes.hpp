@@ -217,8 +217,8 @@ public:
         }
         return true;
     }
-    /// Waits until all participants that entered together have left. Returns false on timeout.
-    /// Requires a successful `enter`.
+    /// Waits until all participants that entered together have left. Returns false on timeout,
+    /// and can then be called again. Requires a successful `enter`.
     bool leave(std::optional<milliseconds> wait = std::nullopt) {
         if (!mirror_) {
             throw error(failure{CORERING_ERROR_INVALID_ARGUMENT, "leave() requires a successful enter()"});
@@ -227,7 +227,6 @@ public:
         db_.erase(own_);
         while (has_participants()) {
             if (!mirror_->next(left(wait, until))) {
-                mirror_.reset();
                 return false;
             }
         }

@@ -181,6 +181,12 @@ def test_a_double_barrier_is_entered_and_left_together(db: corering.Database) ->
         assert not barrier.enter(timeout=0.02) and list(db.scan(prefix=b"b/")) == []
         with pytest.raises(ValueError):
             barrier.leave()
+        other = recipes.DoubleBarrier(db, session, "b", 2)
+        entering = in_thread(other.enter)
+        assert barrier.enter(timeout=60)
+        entering.join()
+        assert not barrier.leave(timeout=0.02) and not barrier.leave(timeout=0)
+        assert other.leave(timeout=60) and barrier.leave(timeout=60)
 
 
 def test_a_group_and_a_registry_follow_their_members(db: corering.Database) -> None:

@@ -153,9 +153,11 @@ class ReadWriteLock:
         self._session, self._name = session, lock_name(name)
 
     def read(self, timeout: Optional[float] = None) -> Lock:
+        """The readers' lock, not yet acquired: use it in a `with` block."""
         return self._session.lock(self._name, mode="shared", timeout=timeout)
 
     def write(self, timeout: Optional[float] = None) -> Lock:
+        """The writer's lock, not yet acquired: use it in a `with` block."""
         return self._session.lock(self._name, timeout=timeout)
 
 
@@ -196,6 +198,7 @@ class DoubleBarrier:
         times out just as the last one arrives may have been counted.
         """
         end = None if timeout is None else time.monotonic() + timeout
+        self._end_round()
         mirror = Mirror(self._db, self._prefix)
         self._own_key, _ = self._db.put_sequential(self._prefix, b"", session=self._session)
         # The mirror sees every state, including the one in which all had arrived and none had left.
@@ -210,19 +213,23 @@ class DoubleBarrier:
         return True
 
     def leave(self, timeout: Optional[float] = None) -> bool:
-        """Waits until all participants that entered together have left. Returns false on timeout.
+        """Waits until all participants that entered together have left. Returns false on timeout, and
+        can then be called again.
         """
         if self._mirror is None:
             raise ValueError("leave() requires a successful enter()")
         end = None if timeout is None else time.monotonic() + timeout
         self._db.delete(self._own_key)
-        with self._mirror as mirror:
-            self._mirror = None
-            while self._round & mirror.entries.keys():
-                left = None if end is None else end - time.monotonic()
-                if (left is not None and left <= 0) or not mirror.next(left):
-                    return False
+        while self._round & self._mirror.entries.keys():
+            if not self._mirror.next(None if end is None else max(end - time.monotonic(), 0)):
+                return False
+        self._end_round()
         return True
+
+    def _end_round(self) -> None:
+        if self._mirror is not None:
+            self._mirror.close()
+            self._mirror = None
 
 
 class Group:
