@@ -65,7 +65,10 @@ soak_readme() (
     say "the README's commands work"
 )
 
-soak_packages() { bash scripts/package-test.sh; }
+soak_packages() {
+    bash scripts/prepare.sh
+    bash scripts/package-test.sh
+}
 
 soak_clients() (
     python=${CORERING_PYTHON_WORK:-$PWD/target/python-test}/clean/bin/python
