@@ -11,7 +11,7 @@ import pytest
 from corering import Condition, Operation, aio
 from corering.recipes import Mirror
 
-from .backends import ONE_GROUP
+from .backends import BACKEND, ONE_GROUP
 from .conftest import SMALL
 
 
@@ -186,7 +186,8 @@ def test_a_watch_of_a_range_with_previous_values(db: corering.Database) -> None:
     first = db.put(b"b", b"old")
     with db.watch(lower=b"b", upper=b"d", previous=True) as watch:
         db.update(dict.fromkeys([b"a", b"b", b"c", b"d"], b"new"))
-        both = changes(watch) if ONE_GROUP else changes(watch) + changes(watch)
+        # Of four groups, b and c are in different ones; of two, in the same.
+        both = changes(watch) + changes(watch) if BACKEND == "grown" else changes(watch)
         seen = {change.key: (change.previous, change.previous_known) for change in both}
         assert seen == {b"b": ((b"old", first, None), True), b"c": (None, True)}
     refused: list[dict[str, Any]] = [{"prefix": b"a", "upper": b"b"}, {"upper": b""}, {"lower": b"b", "upper": b"a"}]
