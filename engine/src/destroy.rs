@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::layout::{
-    CREATING_FILE, DESTROYING_FILE, LOCK_FILE, RESTORING_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry,
+    CREATING_FILE, DESTROYING_FILE, LOCK_FILE, RESTORING_FILE, SALVAGING_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry,
     is_file_system_name, is_old_segment, is_unfinished_segment, parse_segment_name, parse_shard_dir, parse_table_name,
 };
 use corering_format::mirror_file::MirrorFile;
@@ -117,7 +117,8 @@ impl Remover {
         };
         let all_own = names.iter().all(|name| TopEntry::parse(name).is_some() || is_file_system_name(name));
         let has_keyring = || all_own && matches!(crate::encryption::read_keyring(&self.fs), Ok(Some(_)));
-        let is_unfinished = (all_own || has(TopEntry::Lock)) && (is_marker(CREATING_FILE) || is_marker(RESTORING_FILE));
+        let is_unfinished = (all_own || has(TopEntry::Lock))
+            && [CREATING_FILE, RESTORING_FILE, SALVAGING_FILE].into_iter().any(is_marker);
         if names.iter().any(|name| name == DESTROYING_FILE)
             || has_shard
             || is_unfinished

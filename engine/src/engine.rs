@@ -86,6 +86,9 @@ impl Engine {
             Machine::new(path, options.create_if_missing)?
         });
         let engine = futures_lite::future::block_on(Engine::open_on(Arc::clone(&host), options.clone()))?;
+        if options.finishes.is_none() && check::has_import_marker(&engine.inner.client) {
+            return Err(Error::Incompatible { path: path.to_owned(), what: check::INTERRUPTED_IMPORT.to_owned() });
+        }
         if options.read_only {
             let shards = engine.shard_count();
             let cache_bytes = options.fitted(shards, host.memory()).block_cache_bytes(shards);

@@ -239,6 +239,7 @@ impl corering_options {
         let has = |flag: corering_open_flags| self.flags & flag as u32 != 0;
         Ok(Options {
             limits: Default::default(),
+            finishes: None,
             shards: match self.shards {
                 0 => None,
                 n => Some(

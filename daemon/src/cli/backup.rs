@@ -9,6 +9,7 @@ use corering_cluster::node_dir::NodeDir;
 use corering_engine::backup::{Backup, GroupImages};
 use corering_engine::encryption::unlock_dir;
 use corering_engine::layout::SUPERBLOCK_FILE;
+use corering_engine::options::Unfinished;
 use corering_engine::{BackupOptions, EncryptionKey, Engine, Error, Options, RestoreOptions, backup};
 use corering_exec::config::Settings;
 use corering_exec::exit;
@@ -199,6 +200,8 @@ fn backup_offline(
         history_bytes: HISTORY_BYTES,
         encryption_key,
         skip_damaged_blocks: backup.skip_damaged_blocks,
+        // The backup has its own check.
+        finishes: Some(Unfinished::Import),
         ..Options::default()
     };
     let engine = Engine::open(dir, options).map_err(|error| {

@@ -14,7 +14,7 @@ pub fn command() -> Command {
     Command::new("salvage")
         .about("Copy the intact data of a damaged, closed database or backup into a new database, and list what is lost")
         .arg(required_path_arg("dir", "DIR", "Directory of the damaged database or backup; it is not modified"))
-        .arg(required_path_arg("new", "NEW", "Directory for the new database; must be missing or empty"))
+        .arg(required_path_arg("new", "NEW", "Directory for the new database; must be missing or empty, or hold an interrupted salvage"))
         .arg(encryption::key_flag())
         .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print the result as JSON"))
         .after_help("The exit status is 0 if all data was intact, and 2 if some was lost; each loss is listed. The new database is usable in both cases.")

@@ -148,12 +148,13 @@ fn check_writes_nothing_and_a_new_database_is_private_to_its_owner() {
 }
 
 #[test]
-fn check_notes_an_interrupted_import() {
-    use corering_engine::{Engine, Keyspace, Options, check::IMPORT_MARKER};
+fn no_tool_or_library_takes_an_interrupted_import_for_complete() {
+    use corering_engine::{Engine, Keyspace, Options, check::IMPORT_MARKER, options::Unfinished};
 
     let dir = tempfile::tempdir().unwrap();
     for is_interrupted in [true, false] {
-        let engine = Engine::open(dir.path(), Options::default()).unwrap();
+        let engine =
+            Engine::open(dir.path(), Options { finishes: Some(Unfinished::Import), ..Options::default() }).unwrap();
         engine.client().put(Keyspace::OF_DAEMON[0], IMPORT_MARKER, b"", Default::default()).wait().unwrap();
         if !is_interrupted {
             engine.client().delete(Keyspace::OF_DAEMON[0], IMPORT_MARKER, Default::default()).wait().unwrap();
@@ -161,5 +162,12 @@ fn check_notes_an_interrupted_import() {
         engine.close().unwrap();
         let output = crate::common::corering(&["check", dir.path().to_str().unwrap()]);
         assert_eq!(String::from_utf8_lossy(&output.stdout).contains("an import or"), is_interrupted, "{output:?}");
+        for read_only in [false, true] {
+            let refusal = Engine::open(dir.path(), Options { read_only, ..Options::default() }).err();
+            assert_eq!(refusal.is_some_and(|error| error.to_string().contains("an import or")), is_interrupted);
+        }
+        let new = tempfile::tempdir().unwrap();
+        let output = crate::common::corering(&["salvage", dir.path().to_str().unwrap(), new.path().to_str().unwrap()]);
+        assert_eq!(output.status.code(), Some(if is_interrupted { 2 } else { 0 }), "{output:?}");
     }
 }

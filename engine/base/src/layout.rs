@@ -8,6 +8,7 @@
 //! journal                           small writes of all shards; `journal.new` during creation
 //! pulse                             the copy detector: distinguishes a copy from the original
 //! restoring                         present until a restore is complete
+//! salvaging                         present until a salvage into this directory is complete
 //! corering-destroying               the former superblock, until a destroy is complete
 //! control                           a server's socket for backup requests
 //! shared                            the socket of the owner of a shared directory
@@ -45,6 +46,8 @@ pub const UNFINISHED_JOURNAL_FILE: &str = "journal.new";
 pub const PULSE_FILE: &str = "pulse";
 /// Marks a directory in which a restore is in progress.
 pub const RESTORING_FILE: &str = "restoring";
+/// Marks the target of a salvage in progress. Unlike that of a restore, it also counts beside a superblock.
+pub const SALVAGING_FILE: &str = "salvaging";
 /// Marks a database that is being destroyed. It is not a [`TopEntry`]: such a directory never opens.
 pub const DESTROYING_FILE: &str = "corering-destroying";
 /// A server's socket for backup requests. The engine only recognizes the name.
@@ -93,7 +96,7 @@ impl TopEntry {
             JOURNAL_FILE => Some(TopEntry::Journal),
             UNFINISHED_JOURNAL_FILE => Some(TopEntry::UnfinishedJournal),
             PULSE_FILE => Some(TopEntry::CopyDetector),
-            RESTORING_FILE => Some(TopEntry::Restoring),
+            RESTORING_FILE | SALVAGING_FILE => Some(TopEntry::Restoring),
             CONTROL_FILE | SHARED_FILE => Some(TopEntry::Control),
             MEMBER_FILE => Some(TopEntry::Member),
             ENTRIES_DIR => Some(TopEntry::Entries),

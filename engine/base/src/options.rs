@@ -154,6 +154,18 @@ pub struct Options {
     pub skip_damaged_blocks: bool,
     #[doc(hidden)]
     pub limits: StorageLimits,
+    #[doc(hidden)]
+    pub finishes: Option<Unfinished>,
+}
+
+/// Work that leaves a database incomplete while it lasts. Only a program that can finish it may open such a database.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unfinished {
+    /// An import, or a full synchronization with a Redis server.
+    Import,
+    /// A salvage, whose source may have an unfinished import too.
+    Salvage,
 }
 
 /// Limits that follow from the machine. Tests lower them.
@@ -205,6 +217,7 @@ impl Default for Options {
             encryption_key: None,
             skip_damaged_blocks: false,
             limits: StorageLimits::default(),
+            finishes: None,
         }
     }
 }

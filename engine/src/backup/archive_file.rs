@@ -54,6 +54,12 @@ pub fn list_archive_files(fs: &Arc<dyn Fs>, db_id: u64) -> Result<Vec<(PathBuf, 
     Ok(names.iter().filter_map(|name| owner(name).map(|(_, after)| (PathBuf::from(name), after))).collect())
 }
 
+/// Returns the highest commit number after which a file of any database begins.
+pub fn highest_start(fs: &Arc<dyn Fs>) -> Result<CommitTs> {
+    let names = list(fs, "")?;
+    Ok(names.iter().filter_map(|name| parse_file_name(name)).map(|(_, after)| after).max().unwrap_or_default())
+}
+
 /// Returns another database that has archived commits here after `wall_ms`. Only one database at a time
 /// writes to an archive, so it has replaced `db_id`.
 pub fn find_successor(fs: &Arc<dyn Fs>, db_id: u64, wall_ms: u64) -> Result<Option<u64>> {

@@ -33,8 +33,8 @@ pub(crate) use merge::merge_groups;
 pub use replicas::GroupImages;
 pub use restore::{RestoreOptions, RestoreReport, restore, restore_on, restore_with_key};
 pub(crate) use restore::{
-    begin_restore, check_openable, open_backup_table, remove_restore_marker as forget_mark, restored_env,
-    restored_superblock,
+    begin_restore, check_not_salvaging, check_openable, open_backup_table, remove_restore_marker as forget_mark,
+    restored_env, restored_superblock,
 };
 pub(crate) use snapshot_source::SnapshotSource;
 pub(crate) use snapshot_target::{SnapshotTarget, SuspendedTarget};

@@ -12,7 +12,9 @@ use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Epoch, Lsn};
-use corering_base::layout::{KEYRING_FILE, LOCK_FILE, MEMBER_FILE, RESTORING_FILE, SUPERBLOCK_FILE, ShardPaths};
+use corering_base::layout::{
+    KEYRING_FILE, LOCK_FILE, MEMBER_FILE, RESTORING_FILE, SALVAGING_FILE, SUPERBLOCK_FILE, ShardPaths,
+};
 use corering_base::options::Options;
 use corering_format::backup::{BackupRoot, BackupShard, BackupTable};
 use corering_format::manifest::{ForeignWriter, Manifest};
@@ -22,6 +24,7 @@ use corering_lsm::file::{Table, TableIdentity};
 use corering_runtime::host::Machine;
 use corering_runtime::{Executor, Fs, Host, InlineExecutor, OpenMode};
 
+use super::archive_file::highest_start;
 use super::archive_replay::ArchiveReplay;
 use super::copier::{TableCopier, TransferMethod};
 use super::create::lost_ranges;
@@ -122,7 +125,9 @@ pub async fn restore_on(
     let _lock = begin_restore(&fs)?;
     copy_keyring(source, &fs)?;
     let at = replay.as_ref().map_or(backup.at, |replay| replay.end().0);
-    let superblock = restored_superblock(&backup, at, &**host);
+    // An earlier restore of the same backup has issued numbers of which only the archive knows.
+    let last = logs.as_ref().map_or(Ok(at), highest_start)?.max(at);
+    let superblock = restored_superblock(&backup, last, &**host);
     restore_image(executor, source, Path::new(""), &backup, replay, &superblock, &**host).await
 }
 
@@ -191,7 +196,7 @@ pub(super) fn finish_restore(fs: &Arc<dyn Fs>, manifests: &[Manifest], superbloc
     remove_restore_marker(fs)
 }
 
-/// Returns the superblock of a new database that has the original's commits up to `at`.
+/// Returns the superblock of a new database. `at` is the highest commit number that is known to be issued.
 pub fn restored_superblock(backup: &BackupRoot, at: CommitTs, host: &dyn Host) -> Superblock {
     let clock = host.clock();
     let superblock = Superblock {
@@ -277,6 +282,16 @@ pub fn check_openable(fs: &Arc<dyn Fs>, has_superblock: bool) -> Result<()> {
     }
     let what = "a restore or a snapshot transfer was interrupted here, and the database is incomplete: run it again";
     Err(Error::Incompatible { path: fs.root().join(RESTORING_FILE), what: what.to_owned() })
+}
+
+/// Refuses the target of a salvage that is not complete, with or without a superblock.
+pub fn check_not_salvaging(fs: &Arc<dyn Fs>) -> Result<()> {
+    let path = fs.root().join(SALVAGING_FILE);
+    if fs.exists(Path::new(SALVAGING_FILE)).map_err(|error| Error::io("look for", &path, error))? {
+        let what = "a salvage into this directory was interrupted, and the database is incomplete: run it again";
+        return Err(Error::Incompatible { path, what: what.to_owned() });
+    }
+    Ok(())
 }
 
 /// A held directory lock.

@@ -46,6 +46,13 @@ use crate::encryption::{EncryptionKey, check_keyring, check_unlocked, unlock};
 /// The daemon keeps this key in its first keyspace while it imports data.
 #[doc(hidden)]
 pub const IMPORT_MARKER: &[u8] = b"transfer incomplete";
+pub(crate) const INTERRUPTED_IMPORT: &str =
+    "an import or a full synchronization was interrupted, so keys are missing; run it again";
+
+/// Damage where the marker would be must not keep a database from opening.
+pub(crate) fn has_import_marker(client: &crate::Client) -> bool {
+    matches!(client.get(crate::Keyspace::OF_DAEMON[0], IMPORT_MARKER), Ok(Some(_)))
+}
 
 /// Verifies the closed database or the backup in `dir`. `progress` receives each file and the bytes
 /// read so far. Fails if the directory holds no database or is open ([`Error::Locked`]). Corruption
@@ -152,6 +159,7 @@ pub(crate) fn lock(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync>> {
     let root = fs.root();
     let io = |op, e| Error::io(op, &root, e);
     crate::destroy::check_not_destroyed(fs)?;
+    crate::backup::check_not_salvaging(fs)?;
     let names = fs.list(Path::new("")).map_err(|e| io("list", e))?;
     if !names.iter().any(|name| name == SUPERBLOCK_FILE || parse_shard_dir(name).is_some()) {
         // Report a backup or an interrupted restore as such.

@@ -61,10 +61,7 @@ pub async fn check(
         tables::check(&ctx, &mut found, out);
         log::check(&ctx, &mut found, out).await;
         if ctx.import_marker.get().1 {
-            out.note(
-                fs.root(),
-                "an import or a full synchronization was interrupted, so keys are missing; run it again",
-            );
+            out.note(fs.root(), super::INTERRUPTED_IMPORT);
         }
     }
     found.bytes_read = out.bytes_read - before;

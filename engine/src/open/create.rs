@@ -14,7 +14,7 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Epoch, ShardId};
 use corering_base::layout::{CREATING_FILE, SUPERBLOCK_FILE, parse_shard_dir};
 use corering_base::now::SetBacks;
-use corering_base::options::Options;
+use corering_base::options::{Options, Unfinished};
 use corering_base::ring::VNODES;
 use corering_format::mirror_file::MirrorFile;
 use corering_format::superblock::Superblock;
@@ -29,6 +29,9 @@ pub fn find_or_create(host: &Arc<dyn Host>, options: &Options) -> Result<(Mirror
     let path = Path::new(SUPERBLOCK_FILE);
     let full_path = fs.root().join(path);
     crate::destroy::check_not_destroyed(&fs)?;
+    if options.finishes != Some(Unfinished::Salvage) {
+        backup::check_not_salvaging(&fs)?;
+    }
     let exists = fs.exists(path).map_err(|e| Error::io("look for", &full_path, e))?;
     if exists && let (mirror, Some(bytes)) = MirrorFile::load(&fs, path)? {
         backup::check_openable(&fs, true)?;

@@ -10,6 +10,7 @@
 mod catalog;
 mod convert;
 mod log;
+mod marker;
 mod tables;
 mod target;
 
@@ -19,7 +20,7 @@ use std::sync::Arc;
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Epoch, Keyspace, Kind, ShardId};
 use corering_base::layout::{ENTRIES_DIR, JOURNAL_FILE, MEMBER_FILE, SUPERBLOCK_FILE, ShardPaths, parse_shard_dir};
-use corering_base::options::Options;
+use corering_base::options::{Options, Unfinished};
 use corering_base::ring::VNODES;
 use corering_format::manifest::Manifest;
 use corering_format::mirror_file::MirrorFile;
@@ -36,7 +37,7 @@ use self::target::Target;
 use crate::backup::{
     TableCopier, is_backup, is_cluster_backup, list, merge_groups, read_backup_root, read_groups, restored_superblock,
 };
-use crate::check::{lock, lock_to_read};
+use crate::check::{INTERRUPTED_IMPORT, has_import_marker, lock, lock_to_read};
 use crate::encryption::{EncryptionKey, unlock_dir};
 use crate::engine::Engine;
 use crate::open::follower::partial_database_error;
@@ -116,9 +117,9 @@ impl Losses<'_> {
 }
 
 /// Copies the intact data of the closed database or the backup in `from` into a new database in
-/// `to`, which must be missing or empty. `progress` receives each file as it is read. Fails if
-/// there is no database, if it is open, or if the new one cannot be written. All corruption is
-/// listed in the report.
+/// `to`, which must be missing or empty, or hold an interrupted salvage. `progress` receives each
+/// file as it is read. Fails if there is no database, if it is open, or if the new one cannot be
+/// written. All corruption is listed in the report.
 pub fn salvage(from: &Path, to: &Path, progress: &mut dyn FnMut(&Path)) -> Result<SalvageReport> {
     salvage_with_key(from, to, None, progress)
 }
@@ -154,7 +155,8 @@ fn salvage_groups(
     mut losses: Losses<'_>,
 ) -> Result<SalvageReport> {
     let (_lock, groups) = (lock_to_read(fs)?, read_groups(fs)?);
-    let host: Arc<dyn Host> = Arc::new(Machine::new(to, true)?);
+    marker::begin(to)?;
+    let host: Arc<dyn Host> = Arc::new(Machine::new(to, false)?);
     let host = fs.cipher().map(|cipher| cipher.attach_to_host(&host)).unwrap_or(host);
     let copier = TableCopier::urgent(InlineExecutor::executor(), &host.clock());
     let merged = futures_lite::future::block_on(merge_groups(&copier, fs, &groups, &host, false))?;
@@ -305,7 +307,7 @@ fn read_manifest(source_db: &SourceDb, shard: ShardId, losses: &mut Losses<'_>) 
 }
 
 /// Counts the keys of the new database, and reports the collections that lack pages and the
-/// keyspaces that lack names.
+/// keyspaces that lack names. That completes the salvage.
 fn audit_target(
     to: &Path,
     key: Option<&EncryptionKey>,
@@ -317,6 +319,7 @@ fn audit_target(
         create_if_missing: false,
         skip_damaged_blocks: true,
         encryption_key: key.cloned(),
+        finishes: Some(Unfinished::Salvage),
         ..Options::default()
     };
     let engine = Engine::open(to, options)?;
@@ -345,7 +348,11 @@ fn audit_target(
     if !losses.list.is_empty() {
         crate::services::rebuild::rebuild_all(&client)?.into_iter().for_each(|what| losses.add(to, 0, what));
     }
+    if has_import_marker(&client) {
+        losses.add(to, 0, INTERRUPTED_IMPORT);
+    }
     engine.close()?;
+    marker::end(to)?;
     Ok(keys)
 }
 

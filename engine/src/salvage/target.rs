@@ -11,7 +11,7 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace, ShardId};
 use corering_base::layout::{SUPERBLOCK_FILE, ShardPaths};
 use corering_base::now::Now;
-use corering_base::options::{Compression, Options};
+use corering_base::options::{Compression, Options, Unfinished};
 use corering_base::ring::{Ring, VNODES};
 use corering_format::manifest::Manifest;
 use corering_format::mirror_file::MirrorFile;
@@ -24,9 +24,10 @@ use corering_lsm::gap::Gap;
 use corering_lsm::run_builder::{LargeValues, RunLayout};
 use corering_lsm::source::Source;
 use corering_lsm::table_set::{Run, TableSet};
-use corering_runtime::host::has_entries;
 use corering_runtime::{Executor, Fs, Host, InlineExecutor};
 
+use super::marker;
+use crate::backup::forget_mark;
 use crate::encryption::{EncryptionKey, unlock_dir};
 use crate::engine::Engine;
 use crate::shard::recover::sync_dir;
@@ -45,11 +46,14 @@ pub struct Target {
 impl Target {
     /// Creates an empty database that keeps the old one's commit number and lease guarantees.
     pub fn create(to: &Path, key: Option<&EncryptionKey>, shards: u16, old: Option<&Superblock>) -> Result<Target> {
-        if has_entries(to) {
-            return Err(Error::invalid(format!("{} is not empty", to.display())));
-        }
-        let options =
-            Options { shards: Some(shards), error_if_exists: true, encryption_key: key.cloned(), ..Options::default() };
+        forget_mark(&marker::begin(to)?)?;
+        let options = Options {
+            shards: Some(shards),
+            error_if_exists: true,
+            encryption_key: key.cloned(),
+            finishes: Some(Unfinished::Salvage),
+            ..Options::default()
+        };
         Engine::open(to, options)?.close()?;
         let host = unlock_dir(to, key)?;
         let fs = host.fs();

@@ -119,6 +119,34 @@ fn one_flipped_byte_loses_only_nearby_keys() {
 }
 
 #[test]
+fn an_interrupted_salvage_leaves_no_database_and_can_be_repeated() {
+    let dir = tempfile::tempdir().unwrap();
+    let keys = create_database(dir.path()).len() as u64;
+    let (from, to) = (dir.path().join("whole"), dir.path().join("new"));
+    let mut interrupted = Vec::new();
+    let mut copy_target = |_: &Path| {
+        interrupted.push(dir.path().join(format!("interrupted-{}", interrupted.len())));
+        files::copy(&to, interrupted.last().unwrap());
+    };
+    assert_eq!(salvage(&from, &to, &mut copy_target).unwrap().keys, keys);
+    assert!(salvage(&from, &to, &mut |_| {}).is_err_and(|error| error.to_string().contains("is not empty")));
+    assert!(interrupted.len() > 2);
+    for target in interrupted {
+        let refusals = [
+            Engine::open(&target, options()).err(),
+            Engine::open(&target, Options { read_only: true, ..options() }).err(),
+            corering_engine::check::check(&target, &mut |_| {}).err(),
+            salvage(&target, &dir.path().join("other"), &mut |_| {}).err(),
+        ];
+        for refusal in refusals {
+            assert!(refusal.is_some_and(|error| error.to_string().contains("a salvage into this directory")));
+        }
+        assert_eq!(salvage(&from, &target, &mut |_| {}).unwrap().keys, keys);
+        Engine::open(&target, options()).unwrap().close().unwrap();
+    }
+}
+
+#[test]
 fn data_is_salvaged_without_a_superblock_or_manifest() {
     let dir = tempfile::tempdir().unwrap();
     let rows = create_database(dir.path());

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use corering_acl::{DefaultChannels, PasswordHash};
-use corering_engine::options::SHARDS_MAX;
+use corering_engine::options::{SHARDS_MAX, Unfinished};
 use corering_engine::runtime::cgroup;
 use corering_engine::{Compression, Durability, EncryptionKey, EvictionPolicy, Options, VALUE_LEN_MAX};
 
@@ -313,6 +313,7 @@ impl Settings {
             keep_log: self.keep_log.clone(),
             inbox_len: self.inbox_len,
             pin_threads: self.pin_threads,
+            finishes: Some(Unfinished::Import),
             ..Options::default()
         }
     }

@@ -68,6 +68,7 @@ fn a_second_restore_does_not_omit_the_commits_that_followed_the_first() {
     let mut server = serve_with_archive(&home, "data");
     expect_success(&home.run("backup", &["data", "new-image"], &[]));
     server.client().ok("SET a after");
+    let version = server.client().integer("READ.VERSION");
     assert!(server.stop().success());
     let later = (SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 5).to_string();
     let restore = |more: &[&str]| home.run("restore", &["image", "new"], &[&["--log", text(&archive)], more].concat());
@@ -77,7 +78,10 @@ fn a_second_restore_does_not_omit_the_commits_that_followed_the_first() {
         stderr
     });
     expect_success(&restore(&["--until", advice.split_whitespace().last().unwrap()]));
-    assert_eq!(home.serve("new", &[]).client().text("GET a"), "before");
+    let again = home.serve("new", &[]);
+    assert_eq!(again.client().text("GET a"), "before");
+    // Not by the clock alone: the first restore may have crashed, which skips this many numbers.
+    assert!(again.client().integer("READ.VERSION") > version + (1 << 32));
     expect_success(&home.run("restore", &["new-image", "newest"], &["--log", text(&archive)]));
     assert_eq!(home.serve("newest", &[]).client().text("GET a"), "after");
 }
