@@ -378,7 +378,7 @@ def test_a_handle_learns_of_nodes_that_join(tmp_path: Path, use: str) -> None:
 
         def start(path: Path, *flags: object) -> Server:
             if flags and not handles:
-                handles.append(stack.enter_context(corering.connect(first[0].url, reads="any")))
+                handles.append(stack.enter_context(corering.connect(first[0].url, reads="strong" if use == "idle" else "any")))
                 if use.startswith("reads"):
                     first[0].kill()
                     first[0].start()
