@@ -86,7 +86,8 @@ impl Engine {
             Machine::new(path, options.create_if_missing)?
         });
         let engine = futures_lite::future::block_on(Engine::open_on(Arc::clone(&host), options.clone()))?;
-        if options.finishes.is_none() && check::has_import_marker(&engine.inner.client) {
+        // Damage where the marker would be must not keep a database from opening.
+        if options.finishes.is_none() && check::has_import_marker(&engine.inner.client).unwrap_or(false) {
             return Err(Error::Incompatible { path: path.to_owned(), what: check::INTERRUPTED_IMPORT.to_owned() });
         }
         if options.read_only {

@@ -16,13 +16,13 @@ use std::sync::Arc;
 
 use corering_cluster::status::Cluster;
 use corering_engine::backup::{Backup, BackupReport, ClusterBackupOptions, LostRange};
+use corering_engine::check::has_import_marker;
 use corering_engine::layout::CONTROL_FILE;
 use corering_engine::{BackupOptions, Engine};
 use corering_exec::exit::{self, Failure};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::command::transfer::loader::is_incomplete;
 use crate::connection::saves::shared_backup;
 
 /// The maximum length of a path.
@@ -134,7 +134,7 @@ pub fn create_backup(engine: &Engine, dest: &Path, options: BackupOptions) -> Re
         return Err(Failure::usage(format!("{}: the backup directory must be an absolute path", dest.display())));
     }
     // The backup itself decides about damaged blocks.
-    if is_incomplete(&engine.client()).unwrap_or(false) {
+    if has_import_marker(&engine.client()).unwrap_or(false) {
         return Err(Failure::usage("the database holds only a part of an import, or of its source's snapshot"));
     }
     let backup = engine.backup_with(dest, options).wait()?;

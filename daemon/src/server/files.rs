@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use corering_cluster::control::ControlSender;
 use corering_cluster::join;
 use corering_cluster::node_dir::NodeDir;
+use corering_engine::check::has_import_marker;
 use corering_engine::layout::SUPERBLOCK_FILE;
 use corering_engine::{Engine, Error, Options, destroy};
 use corering_exec::config::Settings;
@@ -24,7 +25,7 @@ use corering_types::key::rdb_export;
 use super::process_state::ProcessState;
 use crate::command::functions::load_stored_libraries;
 use crate::command::transfer::follow::stored_source;
-use crate::command::transfer::loader::{LoadError, Loader, count_keys, has_keys, is_incomplete, refuse_prepared};
+use crate::command::transfer::loader::{LoadError, Loader, count_keys, has_keys, refuse_prepared};
 use crate::connection::shared::Shared;
 use crate::directories;
 use crate::logging::LevelHandle;
@@ -84,7 +85,7 @@ fn check_empty(shared: &Shared) -> Result<(), Failure> {
     if stored_source(&shared.engine)?.is_some() {
         return Err(Failure::usage(format!("{dir} follows another server; end that with REPLICAOF NO ONE")));
     }
-    if !is_incomplete(&client)? && (has_keys(&client)? || !functions.libraries().is_empty()) {
+    if !has_import_marker(&client)? && (has_keys(&client)? || !functions.libraries().is_empty()) {
         return Err(Failure::usage(format!(
             "{dir} already has keys or functions; import into a new or empty database"
         )));
@@ -165,7 +166,7 @@ pub fn export(settings: &Settings, out: &mut dyn Write) -> Result<(u64, &'static
     })?;
     let (client, functions) = (engine.client(), Functions::default());
     refuse_prepared(&client)?;
-    if is_incomplete(&client)? {
+    if has_import_marker(&client)? {
         return Err(Failure::usage(format!("{} holds only a part of an import", settings.dir.display())));
     }
     flush::finish_interrupted(&client).map_err(|error| {

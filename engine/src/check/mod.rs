@@ -49,9 +49,10 @@ pub const IMPORT_MARKER: &[u8] = b"transfer incomplete";
 pub(crate) const INTERRUPTED_IMPORT: &str =
     "an import or a full synchronization was interrupted, so keys are missing; run it again";
 
-/// Damage where the marker would be must not keep a database from opening.
-pub(crate) fn has_import_marker(client: &crate::Client) -> bool {
-    matches!(client.get(crate::Keyspace::OF_DAEMON[0], IMPORT_MARKER), Ok(Some(_)))
+/// Whether the database holds the remains of an interrupted import or full synchronization.
+#[doc(hidden)]
+pub fn has_import_marker(client: &crate::Client) -> Result<bool> {
+    Ok(client.get_record(crate::Keyspace::OF_DAEMON[0], IMPORT_MARKER)?.is_some())
 }
 
 /// Verifies the closed database or the backup in `dir`. `progress` receives each file and the bytes

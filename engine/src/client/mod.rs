@@ -234,6 +234,11 @@ impl Client {
         self.shared.ring.owner_of_key(key)
     }
 
+    #[doc(hidden)]
+    pub fn database_id(&self) -> u64 {
+        self.shared.root.record().db_id
+    }
+
     /// Returns the number of shards.
     pub fn shard_count(&self) -> u16 {
         self.shared.ring.shards()

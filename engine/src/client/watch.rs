@@ -104,11 +104,6 @@ impl Client {
         self.shared.root.record().history_after
     }
 
-    #[doc(hidden)]
-    pub fn database_id(&self) -> u64 {
-        self.shared.root.record().db_id
-    }
-
     /// Returns how the commits since the open follow the earlier ones.
     #[doc(hidden)]
     pub fn epoch_origin(&self) -> crate::root::EpochOrigin {

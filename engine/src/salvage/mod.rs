@@ -348,7 +348,7 @@ fn audit_target(
     if !losses.list.is_empty() {
         crate::services::rebuild::rebuild_all(&client)?.into_iter().for_each(|what| losses.add(to, 0, what));
     }
-    if has_import_marker(&client) {
+    if has_import_marker(&client).unwrap_or(false) {
         losses.add(to, 0, INTERRUPTED_IMPORT);
     }
     engine.close()?;

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use corering_engine::check::has_import_marker;
 use corering_engine::{Engine, Error};
 use corering_exec::METADATA;
 use corering_exec::exit::Failure;
@@ -42,10 +43,7 @@ pub fn stored_source(engine: &Engine) -> Result<Option<(String, u16)>, Error> {
 /// Continues what an earlier run has left. Called before any client is served.
 pub fn resume(shared: &Arc<Shared>) -> Result<(), Failure> {
     let client = shared.engine.client();
-    shared
-        .replica
-        .is_incomplete
-        .store(loader::is_incomplete(&client).map_err(Error::of_lost_records)?, Ordering::Release);
+    shared.replica.is_incomplete.store(has_import_marker(&client).map_err(Error::of_lost_records)?, Ordering::Release);
     match stored_source(&shared.engine).map_err(Error::of_lost_records)? {
         Some((host, port)) => spawn(shared, &mut shared.replica.thread.lock(), host, port),
         None if shared.replica.is_incomplete() => {

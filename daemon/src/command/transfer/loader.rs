@@ -52,11 +52,6 @@ impl From<Error> for LoadError {
     }
 }
 
-/// Whether the database holds the remains of an interrupted import or full synchronization.
-pub fn is_incomplete(client: &Client) -> Result<bool, Error> {
-    Ok(client.get_record(METADATA, INCOMPLETE_KEY)?.is_some())
-}
-
 /// The keys of a prepared transaction can be neither read nor replaced.
 pub fn refuse_prepared(client: &Client) -> Result<(), Failure> {
     let Some(name) = client.intents().list().next().map(|prepared| quoted(&prepared.name)) else { return Ok(()) };
