@@ -10,7 +10,7 @@ use corering_engine::backup::{Backup, GroupImages};
 use corering_engine::encryption::unlock_dir;
 use corering_engine::layout::SUPERBLOCK_FILE;
 use corering_engine::options::Unfinished;
-use corering_engine::{BackupOptions, EncryptionKey, Engine, Error, Options, RestoreOptions, backup};
+use corering_engine::{BackupOptions, CommitTs, EncryptionKey, Engine, Error, Options, RestoreOptions, backup};
 use corering_exec::config::Settings;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
@@ -26,6 +26,9 @@ use crate::timestamp::{format_timestamp, parse_timestamp};
 /// A backup of a closed database retains this much of each log, which its server's watches and log
 /// archive may still need.
 const HISTORY_BYTES: u64 = 1 << 40;
+
+/// Commit numbers stay below 2^53, for clients whose numbers are doubles.
+const TOKEN_MAX: u64 = 1 << 52;
 
 fn json_flag() -> Arg {
     Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print the result as JSON")
@@ -83,6 +86,13 @@ pub fn restore_command() -> Command {
                 .value_parser(value_parser!(Position))
                 .conflicts_with("log")
                 .help("For the backup of a cluster with several groups: restore only the groups of machine I of N, as a node of a new cluster"),
+        )
+        .arg(
+            Arg::new("tokens-above")
+                .long("tokens-above")
+                .value_name("TOKEN")
+                .value_parser(value_parser!(u64).range(..=TOKEN_MAX))
+                .help("Start fencing tokens and versions above this one too, such as one that an earlier restore has issued"),
         )
         .arg(encryption::key_flag())
         .arg(json_flag())
@@ -245,14 +255,15 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
         failure
     };
     let (position, dir) = (matches.get_one::<Position>("share"), NodeDir::new(dir, key.clone()));
+    let issued = CommitTs(matches.get_one("tokens-above").copied().unwrap_or(0));
     let report = match position {
         Some(position) => {
-            let images = GroupImages::read(unlock_dir(&backup_dir, key.as_ref())?.fs())?;
+            let images = GroupImages::read(unlock_dir(&backup_dir, key.as_ref())?.fs())?.above(issued);
             share::restore(&images, *position, &dir)?
         }
         None => {
             share::discard_interrupted(&dir)?;
-            backup::restore_with_key(&backup_dir, log.map(PathBuf::as_path), &dir, &options, key.as_ref())
+            backup::restore_above(issued, &backup_dir, log.map(PathBuf::as_path), &dir, &options, key.as_ref())
                 .map_err(with_hint)?
         }
     };

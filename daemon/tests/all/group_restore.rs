@@ -190,8 +190,10 @@ fn prepared_transactions_come_back_in_one_database_and_in_a_cluster() {
     let (backup, mut new) = (back_up(&old, "backup"), new_cluster(&[]));
     tool(0, &["check"], &[&backup]);
     let alone = backup.with_file_name("alone");
-    assert!(tool(0, &["restore"], &[&backup, &alone]).contains("TX.PREPARED"));
-    restore(&backup, "1/1", &new.dir(0), &[]);
+    let token = tokens(&old, "lock")[0] + (1 << 42);
+    let above = ["--tokens-above", &token.to_string()];
+    assert!(tool(0, &["restore", above[0], above[1]], &[&backup, &alone]).contains("TX.PREPARED"));
+    restore(&backup, "1/1", &new.dir(0), &above);
     new.start(0, &[]);
     new.invitation("start");
     admin(&new, &["balance"]);
@@ -200,5 +202,7 @@ fn prepared_transactions_come_back_in_one_database_and_in_a_cluster() {
         assert_eq!(client.cmd("TX.PREPARED").as_array().unwrap().len(), 2);
         client.integer("TX.COMMITPREPARED first");
         expect(&mut client, "TX.ROLLBACKPREPARED second => 1\nMGET a b c d => 1 Null 0 0\nMQ.LIST => first");
+        client.cmd("SESSION.OPEN");
+        assert!(client.cmd("LOCK.ACQUIRE l").as_array().unwrap()[0].as_integer() > Some(token));
     }
 }

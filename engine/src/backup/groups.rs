@@ -268,6 +268,13 @@ pub(super) fn last_issued(groups: &[GroupBackup]) -> CommitTs {
     groups.iter().map(|group| group.image.at.max(group.image.superblock.reserved_commits)).max().unwrap_or_default()
 }
 
+/// Makes [`last_issued`] at least `issued`.
+pub(super) fn note_issued(groups: &mut [GroupBackup], issued: CommitTs) {
+    for reserved in groups.iter_mut().map(|group| &mut group.image.superblock.reserved_commits) {
+        *reserved = issued.max(*reserved);
+    }
+}
+
 const GATHER_PARTS: &str = "After `--per-node`, copy the directories of all nodes into one";
 
 fn incomplete_error(source: &Arc<dyn Fs>, cause: &str) -> Error {

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_base::error::Result;
-use corering_base::ids::{Expiry, Keyspace, Kind, Lsn, ShardId};
+use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind, Lsn, ShardId};
 use corering_base::layout::ShardPaths;
 use corering_base::now::Now;
 use corering_base::options::Compression;
@@ -28,7 +28,7 @@ use corering_lsm::table_set::{Run, TableSet, open_table};
 use corering_lsm::{KeyOrder, MemWriter, NewVersion};
 use corering_runtime::{Executor, Fs, Host};
 
-use super::groups::{GroupBackup, last_issued, read_groups};
+use super::groups::{GroupBackup, last_issued, note_issued, read_groups};
 use super::prepared_parts::PreparedParts;
 use super::restore::{begin_restore, finish_restore, restored_env};
 use super::{RestoreReport, TableCopier, backup_table_path, open_backup_table, restored_superblock};
@@ -37,11 +37,13 @@ use crate::prepared::record::PREPARED;
 use crate::shard::recover::{ShardEnv, create_shard};
 
 pub(super) async fn restore(
+    issued: CommitTs,
     executor: &Rc<dyn Executor>,
     source: &Arc<dyn Fs>,
     host: &Arc<dyn Host>,
 ) -> Result<RestoreReport> {
-    let (groups, copier) = (read_groups(source)?, TableCopier::urgent(Rc::clone(executor), &host.clock()));
+    let (mut groups, copier) = (read_groups(source)?, TableCopier::urgent(Rc::clone(executor), &host.clock()));
+    note_issued(&mut groups, issued);
     for GroupBackup { dir, image, .. } in &groups {
         for table in image.tables() {
             copier.check_unless_gap(&open_backup_table(source, &table, &dir.join(backup_table_path(&table)))?).await?;

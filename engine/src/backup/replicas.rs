@@ -10,12 +10,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
 use corering_base::layout::GROUPS_DIR;
 use corering_base::slots::SlotRange;
 use corering_format::superblock::Superblock;
 use corering_runtime::{Executor, Fs, Host};
 
-use super::groups::{GroupBackup, is_cluster_backup, last_issued, read_groups_of, require_complete};
+use super::groups::{GroupBackup, is_cluster_backup, last_issued, note_issued, read_groups_of, require_complete};
 use super::restore::{begin_restore, restore_image};
 use super::{RestoreReport, list, restored_superblock};
 use crate::encryption::copy_keyring;
@@ -40,6 +41,13 @@ impl GroupImages {
         }
         let id = require_complete(&source)?;
         Ok(GroupImages { name: id.file("backup").display().to_string(), groups: read_groups_of(&source, id)?, source })
+    }
+
+    /// The restored commit numbers also start above `issued`, which the backup may not know of.
+    #[must_use]
+    pub fn above(mut self, issued: CommitTs) -> GroupImages {
+        note_issued(&mut self.groups, issued);
+        self
     }
 
     /// The data groups in the order of their slots, with the bytes of their tables.

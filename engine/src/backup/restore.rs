@@ -85,16 +85,40 @@ pub fn restore_with_key(
     options: &RestoreOptions,
     key: Option<&EncryptionKey>,
 ) -> Result<RestoreReport> {
+    restore_above(CommitTs::ZERO, backup, logs, dir, options, key)
+}
+
+/// Like [`restore_with_key`]. The new commit numbers also start above `issued`, which the backup may not know of.
+#[doc(hidden)]
+pub fn restore_above(
+    issued: CommitTs,
+    backup: &Path,
+    logs: Option<&Path>,
+    dir: &Path,
+    options: &RestoreOptions,
+    key: Option<&EncryptionKey>,
+) -> Result<RestoreReport> {
     let open = |path| -> Result<Arc<dyn Fs>> { Ok(Machine::new(path, false)?.fs()) };
     let (backup, logs) = (unlock_dir(backup, key)?.fs(), logs.map(open).transpose()?);
     let host: Arc<dyn Host> = Arc::new(Machine::new(dir, true)?);
     let executor: Rc<dyn Executor> = InlineExecutor::executor();
-    futures_lite::future::block_on(restore_on(&executor, &backup, logs.as_ref(), &host, options))
+    futures_lite::future::block_on(restore_above_on(issued, &executor, &backup, logs.as_ref(), &host, options))
 }
 
 /// Like [`restore`], for directories of any host. The new database is created in `host`'s
 /// directory.
 pub async fn restore_on(
+    executor: &Rc<dyn Executor>,
+    backup: &Arc<dyn Fs>,
+    logs: Option<&Arc<dyn Fs>>,
+    host: &Arc<dyn Host>,
+    options: &RestoreOptions,
+) -> Result<RestoreReport> {
+    restore_above_on(CommitTs::ZERO, executor, backup, logs, host, options).await
+}
+
+async fn restore_above_on(
+    issued: CommitTs,
     executor: &Rc<dyn Executor>,
     backup: &Arc<dyn Fs>,
     logs: Option<&Arc<dyn Fs>>,
@@ -109,7 +133,7 @@ pub async fn restore_on(
         if logs.is_some() || options.until_ms.is_some() {
             return Err(Error::invalid("the backup of a cluster with several groups has no log archive"));
         }
-        return super::merge::restore(executor, source, host).await;
+        return super::merge::restore(issued, executor, source, host).await;
     }
     let backup = read_backup_root(source)?;
     if backup.superblock.slots.is_some() {
@@ -126,7 +150,7 @@ pub async fn restore_on(
     copy_keyring(source, &fs)?;
     let at = replay.as_ref().map_or(backup.at, |replay| replay.end().0);
     // An earlier restore of the same backup has issued numbers of which only the archive knows.
-    let last = logs.as_ref().map_or(Ok(at), highest_start)?.max(at);
+    let last = logs.as_ref().map_or(Ok(at), highest_start)?.max(at).max(issued);
     let superblock = restored_superblock(&backup, last, &**host);
     restore_image(executor, source, Path::new(""), &backup, replay, &superblock, &**host).await
 }

@@ -84,6 +84,16 @@ fn a_second_restore_does_not_omit_the_commits_that_followed_the_first() {
     assert!(again.client().integer("READ.VERSION") > version + (1 << 32));
     expect_success(&home.run("restore", &["new-image", "newest"], &["--log", text(&archive)]));
     assert_eq!(home.serve("newest", &[]).client().text("GET a"), "after");
+
+    let token = version + (1 << 42);
+    expect_success(&home.run("restore", &["image", "above"], &["--tokens-above", &token.to_string()]));
+    let above = home.serve("above", &[]);
+    above.client().ok("SET a above");
+    assert!(above.client().integer("READ.VERSION") > token);
+    assert_eq!(
+        expect_failure(&home.run("restore", &["image", "beyond"], &["--tokens-above", "9007199254740992"])).0,
+        1
+    );
 }
 
 #[test]
