@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
+use std::ops::RangeBounds;
 
 use corering_engine::services::Call;
 use corering_engine::{BATCH_BYTES_MAX, Error, Expiry, Guard, Keyspace, Prefetcher, Scratch, Tx, ValueRef};
@@ -210,6 +211,19 @@ impl<'a> Work<'a> {
         Ok(Work::new(WorkKeys::One(key), WorkKind::Update(Box::new(f))))
     }
 
+    /// Modifies a key whose value the client asks for. That counts as a hit or a miss.
+    pub fn read_and_update(
+        ctx: &CommandContext,
+        key: &'a [u8],
+        mut f: impl FnMut(&mut KeyCell<'_, '_>) -> Result<Response, CommandError> + Send + 'static,
+    ) -> WorkResult<'a> {
+        let lookups = std::sync::Arc::clone(&ctx.lookups);
+        Work::update(key, move |cell| {
+            lookups.count_in_operation(cell.exists()?);
+            f(cell)
+        })
+    }
+
     /// Modifies a key's collection.
     pub fn update_collection(
         key: &'a [u8],
@@ -260,6 +274,26 @@ impl<'a> Work<'a> {
         f: impl FnMut(&mut Tx<'_>) -> Result<OpOutput, Error> + Send + 'static,
     ) -> WorkResult<'a> {
         Ok(Work { may_unblock: true, ..Work::atomic(keys, 0, f)? })
+    }
+
+    /// Computes a result atomically from the keys at the positions `sources`, which count as hits or
+    /// misses. Any other key is a destination, for which blocked clients may wait.
+    pub fn from_sources(
+        ctx: &CommandContext,
+        keys: Vec<&'a [u8]>,
+        sources: impl RangeBounds<usize>,
+        mut f: impl FnMut(&mut Tx<'_>) -> Result<OpOutput, Error> + Send + 'static,
+    ) -> WorkResult<'a> {
+        let sources = Vec::from_iter((0..keys.len()).filter(|at| sources.contains(at)).map(|at| keys[at].to_vec()));
+        let (keyspace, lookups) = (ctx.keyspace(), std::sync::Arc::clone(&ctx.lookups));
+        let may_unblock = sources.len() < keys.len();
+        let op = move |tx: &mut Tx<'_>| {
+            for key in &sources {
+                lookups.count_in_operation(tx.has(keyspace, key)?);
+            }
+            f(tx)
+        };
+        Ok(Work { may_unblock, ..Work::atomic(keys, 0, op)? })
     }
 
     /// Like [`Work::atomic_unblocking`], for an operation that uses keys which the command does not

@@ -715,3 +715,31 @@ fn reads_in_pipelines_transactions_and_scripts_count_as_hits_and_misses() {
     let info = client.text("INFO stats");
     assert!(info.contains("keyspace_hits:4\r") && info.contains("keyspace_misses:2\r"), "{info}");
 }
+
+#[test]
+fn commands_that_also_write_or_combine_keys_count_their_reads() {
+    let server = Server::standalone(&[]);
+    let mut client = server.client();
+    ["SADD set a", "ZADD zset 1 a", "PFADD log a", "XADD stream 1-1 a b"]
+        .iter()
+        .for_each(|line| drop(client.cmd(line)));
+    let one_hit = "GETSET s v; GETDEL s; GETEX s EX 9; SET s v GET; COPY s new; ZRANGESTORE new zset 0 -1; \
+        SORT set ALPHA STORE new; GEOSEARCHSTORE new zset FROMLONLAT 0 0 BYRADIUS 1 km";
+    let one_miss = "GETSET none v; GETDEL none; GETEX none EX 9; SET none v GET; COPY none new";
+    let one_of_each = "SINTER set none; SUNION set none; SDIFF set none; SINTERCARD 2 set none; SUNIONSTORE new set none; \
+        ZUNION 2 zset none; ZINTERCARD 2 zset none; ZUNIONSTORE new 2 zset none; LCS s none; BITOP OR new s none; \
+        PFCOUNT log none; PFMERGE new log; XREAD STREAMS stream none 0 0";
+    for (lines, hits, misses) in
+        [(one_hit, 1, 0), (one_miss, 0, 1), (one_of_each, 1, 1), ("SET s v NX; INCR new", 0, 0)]
+    {
+        for line in lines.split("; ") {
+            client.cmd("DEL none new");
+            client.ok("SET s v");
+            client.ok("CONFIG RESETSTAT");
+            assert!(!client.cmd(line).is_error(), "{line}");
+            let info = client.text("INFO stats");
+            let counts = [format!("keyspace_hits:{hits}\r"), format!("keyspace_misses:{misses}\r")];
+            assert!(counts.iter().all(|count| info.contains(count)), "{line}: {info}");
+        }
+    }
+}

@@ -362,7 +362,7 @@ impl SetOp {
         let keys: Vec<&[u8]> = request.iter().skip(1).collect();
         let owned_keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
         let (keyspace, form, limits) = (ctx.keyspace(), ctx.form(), ctx.reply_limits());
-        Work::atomic(keys, 0, move |tx| {
+        Work::from_sources(ctx, keys, .., move |tx| {
             lift_engine_error(self.members(tx, keyspace, &owned_keys).map(|members| {
                 let response = limits.respond(form, |reply| {
                     reply_members(members.iter(), reply);
@@ -377,7 +377,7 @@ impl SetOp {
         let keys: Vec<&[u8]> = request.iter().skip(1).collect();
         let owned_keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
         let (keyspace, notifies) = (ctx.keyspace(), ctx.notifies());
-        Work::atomic(keys, 0, move |tx| {
+        Work::from_sources(ctx, keys, 1.., move |tx| {
             let mut run = || {
                 let members = self.members(tx, keyspace, &owned_keys[1..])?;
                 let mut cell = KeyCell::new(tx, keyspace, &owned_keys[0], notifies);
@@ -423,7 +423,7 @@ fn sintercard<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> 
     let max_count = parse_limit(rest)?;
     let owned_keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
     let keyspace = ctx.keyspace();
-    Work::atomic(keys, 0, move |tx| {
+    Work::from_sources(ctx, keys, .., move |tx| {
         let mut count = 0;
         let counted = SetOp::Inter.for_each_member(tx, keyspace, &owned_keys, |_| {
             count += 1;

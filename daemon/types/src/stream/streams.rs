@@ -536,10 +536,13 @@ fn xread<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         targets.push((key.to_vec(), start));
     }
     let (keyspace, form, count, limits) = (ctx.keyspace(), ctx.form(), options.count, ctx.reply_limits());
+    let lookups = Arc::clone(&ctx.lookups);
     let read = move |tx: &mut Tx<'_>, ready_key: ReadyKey<'_>| {
         if ready_key.is_none() {
             for (key, start) in &targets {
-                KeyView::new(tx, keyspace, key)?.with_collection(STREAM, |stream| start.resolve(stream))?;
+                let found = KeyView::new(tx, keyspace, key)?;
+                lookups.count_in_operation(found.value.is_some());
+                found.with_collection(STREAM, |stream| start.resolve(stream))?;
             }
         }
         let (mut streams, mut budget) = (Vec::new(), limits.budget());

@@ -317,7 +317,7 @@ fn bitop<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     }
     let (keyspace, owned_request) = (ctx.keyspace(), OwnedRequest::new(request));
     let keys: Vec<&[u8]> = request.skip(2).iter().collect();
-    Work::atomic(keys, 0, move |tx| {
+    Work::from_sources(ctx, keys, 1.., move |tx| {
         let request = owned_request.request();
         let target = request.arg(2);
         let mut sources = Vec::new();

@@ -299,7 +299,7 @@ fn pfcount<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     }
     let (keyspace, owned_request) = (ctx.keyspace(), OwnedRequest::new(request));
     let keys: Vec<&[u8]> = request.skip(1).iter().collect();
-    Work::atomic(keys, 0, move |tx| {
+    Work::from_sources(ctx, keys, .., move |tx| {
         lift_engine_error(
             union_of(tx, keyspace, owned_request.request())
                 .map(|merged| (Response::Integer(merged.estimate()), Vec::new())),
@@ -318,7 +318,7 @@ fn pfmerge<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         cell.put_with_event(EVENT, &merged.into_bytes(), expiry)?;
         Ok((Response::Ok, cell.into_notification().into_iter().collect()))
     };
-    Work::atomic(keys, 0, move |tx| lift_engine_error(merge(tx)))
+    Work::from_sources(ctx, keys, .., move |tx| lift_engine_error(merge(tx)))
 }
 
 #[cfg(test)]

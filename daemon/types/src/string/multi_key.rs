@@ -231,7 +231,7 @@ pub fn copy<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         return Err(CommandError::fixed("ERR source and destination objects are the same"));
     }
     ctx.check_destination(destination)?;
-    Work::atomic_unblocking(vec![request.arg(1), request.arg(2)], move |tx| {
+    Work::from_sources(ctx, vec![request.arg(1), request.arg(2)], ..1, move |tx| {
         let Some(expiry) = tx.stored(keyspace, &from)?.map(|value| value.expiry) else {
             return Ok((Response::Integer(0), Vec::new()));
         };

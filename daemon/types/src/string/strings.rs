@@ -165,6 +165,9 @@ fn set<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         return Work::put(key, value, expiry.unwrap_or(Expiry::NEVER));
     }
     let (value, options) = (value.to_vec(), options.detached());
+    if options.get {
+        return Work::read_and_update(ctx, key, move |cell| set_if(cell, &value, &options, expiry));
+    }
     Work::update(key, move |cell| set_if(cell, &value, &options, expiry))
 }
 
@@ -217,9 +220,9 @@ fn psetex<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     Work::put(request.arg(1), request.arg(3), expiry)
 }
 
-fn getset<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+fn getset<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let value = request.arg(2).to_vec();
-    Work::update(request.arg(1), move |cell| {
+    Work::read_and_update(ctx, request.arg(1), move |cell| {
         let before = match cell.get_full()? {
             Some(before) => Response::Bulk(require_string(before)?.bytes.to_vec()),
             None => Response::Null,
@@ -229,8 +232,8 @@ fn getset<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     })
 }
 
-fn getdel<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
-    Work::update(request.arg(1), |cell| {
+fn getdel<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::read_and_update(ctx, request.arg(1), |cell| {
         cell.revoke_refill();
         let Some(before) = cell.get_full()? else { return Ok(Response::Null) };
         let before = require_string(before)?.bytes.to_vec();
@@ -283,7 +286,7 @@ fn getex<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     if matches!(expiry, Ok(None)) && !persist {
         return Work::read(request.arg(1), reply_string);
     }
-    Work::update(request.arg(1), move |cell| {
+    Work::read_and_update(ctx, request.arg(1), move |cell| {
         let Some(found) = cell.get_full()? else { return Ok(Response::Null) };
         let (bytes, current) = (require_string(found)?.bytes.to_vec(), found.expiry);
         let new_expiry = expiry.clone()?.unwrap_or(Expiry::NEVER);

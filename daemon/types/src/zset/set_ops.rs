@@ -227,7 +227,7 @@ impl Combination {
     fn reply<'a>(self, ctx: &CommandContext, args: Request<'a>) -> WorkResult<'a> {
         let (keyspace, form, keys) = (ctx.keyspace(), ctx.form(), self.key_args(args));
         let limits = ctx.reply_limits();
-        Work::atomic(keys, 0, move |tx| {
+        Work::from_sources(ctx, keys, .., move |tx| {
             lift_engine_error(self.members(tx, keyspace).map(|mut members| {
                 members.sort_unstable_by(cmp_by_score);
                 let response = limits.respond(form, |reply| {
@@ -244,7 +244,7 @@ impl Combination {
         let (keyspace, notifies, destination) = (ctx.keyspace(), ctx.notifies(), request.arg(1).to_vec());
         let mut keys = self.key_args(request.skip(2));
         keys.push(request.arg(1));
-        Work::atomic_unblocking(keys, move |tx| {
+        Work::from_sources(ctx, keys, ..self.keys.len(), move |tx| {
             let members = self.members(tx, keyspace);
             lift_engine_error(members.and_then(|members| store(tx, keyspace, &destination, event, &members, notifies)))
         })
@@ -318,7 +318,7 @@ fn zintercard<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> 
     let owned_request = OwnedRequest::from_args(&args.iter().take(1 + keys).map(<[u8]>::to_vec).collect::<Vec<_>>());
     let combination = Combination::parse(SetOp::Inter, "zintercard", owned_request.request(), true)?;
     let (keyspace, keys) = (ctx.keyspace(), combination.key_args(args));
-    Work::atomic(keys, 0, move |tx| {
+    Work::from_sources(ctx, keys, .., move |tx| {
         let mut count = 0;
         let counted = combination.operands(tx, keyspace).and_then(|operands| {
             combination.intersection(&operands, |chunk| {

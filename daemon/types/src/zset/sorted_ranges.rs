@@ -322,7 +322,7 @@ pub fn zrangestore<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult
     const IMPLIED: ImpliedOptions = ImpliedOptions { by: None, reverse: None, replies: false };
     parse_range(request.skip(3), IMPLIED)?;
     let (keyspace, notifies, owned_request) = (ctx.keyspace(), ctx.notifies(), OwnedRequest::new(request));
-    Work::atomic_unblocking(vec![request.arg(1), request.arg(2)], move |tx| {
+    Work::from_sources(ctx, vec![request.arg(1), request.arg(2)], 1.., move |tx| {
         let request = owned_request.request();
         let members = KeyView::new(tx, keyspace, request.arg(2))?.with_collection(SORTED_SET, |zset| {
             let entry_range = parse_range(request.skip(3), IMPLIED)?.0.find(zset)?;

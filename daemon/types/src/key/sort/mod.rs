@@ -287,5 +287,5 @@ fn run<'a>(ctx: &CommandContext, request: Request<'a>, options: SortOptions) -> 
         };
         lift_engine_error(sort())
     };
-    if reads_other_keys { Work::over_all_keys(op) } else { Work::atomic_unblocking(keys, op) }
+    if reads_other_keys { Work::over_all_keys(op) } else { Work::from_sources(ctx, keys, ..1, op) }
 }

@@ -110,7 +110,7 @@ fn lcs<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     // Errors about the keys take precedence over errors about the options.
     let options = LcsOptions::parse(request.skip(3));
     let owned_keys = [request.arg(1).to_vec(), request.arg(2).to_vec()];
-    Work::atomic(vec![request.arg(1), request.arg(2)], 0, move |tx| {
+    Work::from_sources(ctx, vec![request.arg(1), request.arg(2)], .., move |tx| {
         let read_string =
             |key| Ok::<_, Error>(string_or_empty(tx.get(keyspace, key)?.map(|value| (value.kind, value.bytes))));
         let (a, b) = (read_string(&owned_keys[0])?, read_string(&owned_keys[1])?);

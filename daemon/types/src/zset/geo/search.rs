@@ -308,7 +308,7 @@ fn search<'a>(ctx: &CommandContext, request: Request<'a>, command: GeoCommand) -
     };
     let event = if command == GeoCommand::SearchStore { "geosearchstore" } else { "georadiusstore" };
     let (keyspace, notifies) = (ctx.keyspace(), ctx.notifies());
-    Work::atomic_unblocking(vec![request.arg(source), request.arg(destination)], move |tx| {
+    Work::from_sources(ctx, vec![request.arg(source), request.arg(destination)], ..1, move |tx| {
         let request = owned_request.request();
         let mut run = || {
             let found = KeyView::new(tx, keyspace, request.arg(source))?;
