@@ -19,11 +19,16 @@
 namespace corering {
 
 /// A local copy of the keys under a prefix, kept current by a watch. `entries` passes through every
-/// state in order. For one thread.
+/// state in order. For one thread. Unless `recursive`, it omits the keys that have a slash after the prefix.
 class mirror {
 public:
-    mirror(const db &database, std::string prefix) : db_(database), prefix_(std::move(prefix)) { begin(); }
+    mirror(const db &database, std::string prefix) : mirror(database, std::move(prefix), true) {}
+    mirror(const db &database, std::string prefix, bool recursive)
+        : db_(database), prefix_(std::move(prefix)), recursive_(recursive) {
+        begin();
+    }
     mirror(const db &&, std::string) = delete;
+    mirror(const db &&, std::string, bool) = delete;
 
     const std::map<std::string, std::string> &entries() const noexcept { return entries_; }
 
@@ -59,7 +64,12 @@ public:
             if (found->version <= seen_) {
                 continue;
             }
+            bool has_changed = false;
             for (const change &one : found->changes) {
+                if (!one.is_range && !admits(one.key)) {
+                    continue;
+                }
+                has_changed = true;
                 if (one.value) {
                     entries_[one.key] = *one.value;
                 } else if (one.is_range) {
@@ -69,38 +79,59 @@ public:
                     entries_.erase(one.key);
                 }
             }
-            return true;
+            if (has_changed) {
+                return true;
+            }
         }
     }
 
 private:
     /// A snapshot of several groups has a version below this.
     static constexpr std::uint64_t group_versions_end = std::uint64_t{1} << 48;
+    static constexpr int read_attempts = 5;
+
+    bool admits(std::string_view key) const { return recursive_ || key.find('/', prefix_.size()) == key.npos; }
 
     void begin() {
         must_begin_ = true;
         watch_options options;
         options.prefix = prefix_;
         watch_ = db_.watch_keys(options);
-        const corering::snapshot view = db_.new_snapshot();
-        seen_ = view.version();
+        for (int attempt = 1; !read(db_.new_snapshot(), attempt == read_attempts); attempt++) {
+        }
         if (seen_ < group_versions_end) {
             // Events cannot be compared with that version, but a watch can start from it.
             options.since = seen_;
             watch_ = db_.watch_keys(options);
         }
+        must_begin_ = false;
+    }
+
+    /// Returns false if the snapshot has ended with its connection.
+    bool read(const corering::snapshot &view, bool is_last_attempt) {
         range over;
         over.prefix = prefix_;
         over.snapshot = &view;
+        seen_ = view.version();
         entries_.clear();
-        for (const entry &one : db_.scan(over)) {
-            entries_.emplace(std::string(one.key), std::string(one.value));
+        try {
+            for (const entry &one : db_.scan(over)) {
+                if (admits(one.key)) {
+                    entries_.emplace(std::string(one.key), std::string(one.value));
+                }
+            }
+        } catch (const error &failed) {
+            if (failed.code() != CORERING_ERROR_DISCONNECTED || is_last_attempt) {
+                throw;
+            }
+            return false;
         }
-        must_begin_ = false;
+        return true;
     }
 
     const db &db_;
     std::string prefix_;
+    bool recursive_;
     std::optional<corering::watch> watch_;
     std::uint64_t seen_ = 0;
     bool must_begin_ = true;
@@ -129,7 +160,7 @@ public:
         leadership.unlock();
     }
     /// Follows the leader, which is the mirror's only entry, if it has one.
-    mirror observe() const { return mirror(db_, key_); }
+    mirror observe() const { return mirror(db_, key_, false); }
     /// The current leader. One that released its lock without `resign` is shown until the next
     /// takes over.
     std::optional<std::string> leader() const {
@@ -200,13 +231,15 @@ public:
     /// times out just as the last one arrives may have been counted.
     bool enter(std::optional<milliseconds> wait = std::nullopt) {
         const auto until = deadline(wait);
-        mirror_.emplace(db_, prefix_);
+        // An earlier call that has thrown must not count as a second participant.
+        withdraw();
+        mirror_.emplace(db_, prefix_, false);
         own_ = db_.put_sequential(prefix_, "", ephemeral(session_));
         // The mirror sees every state, including the one in which all had arrived and none had
         // left.
         while (mirror_->entries().count(own_) == 0 || mirror_->entries().size() < parties_) {
             if (!mirror_->next(left(wait, until))) {
-                db_.erase(own_);
+                withdraw();
                 mirror_.reset();
                 return false;
             }
@@ -224,7 +257,7 @@ public:
             throw error(failure{CORERING_ERROR_INVALID_ARGUMENT, "leave() requires a successful enter()"});
         }
         const auto until = deadline(wait);
-        db_.erase(own_);
+        withdraw();
         while (has_participants()) {
             if (!mirror_->next(left(wait, until))) {
                 return false;
@@ -245,6 +278,12 @@ private:
             return std::nullopt;
         }
         return std::chrono::duration_cast<milliseconds>(until - std::chrono::steady_clock::now());
+    }
+    void withdraw() {
+        if (!own_.empty()) {
+            db_.erase(own_);
+            own_.clear();
+        }
     }
     bool has_participants() const {
         for (const std::string &one : round_) {
@@ -275,7 +314,7 @@ public:
     /// Returns false if the member was already gone.
     bool leave(const std::string &member) { return db_.erase(member); }
     /// Follows the members and their data, by key, in the order in which they joined.
-    mirror members() const { return mirror(db_, prefix_); }
+    mirror members() const { return mirror(db_, prefix_, false); }
 
 private:
     db &db_;

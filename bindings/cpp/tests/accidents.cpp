@@ -126,6 +126,8 @@ void sessions(corering::db &db) {
     CHECK(refused([&] { barrier.leave(); }) == CORERING_ERROR_INVALID_ARGUMENT && db.get(""));
     CHECK(barrier.enter(20s) && barrier.leave(20s));
     CHECK(refused([&] { barrier.leave(); }) == CORERING_ERROR_INVALID_ARGUMENT);
+    corering::double_barrier inner(db, own, "party/party", 1), outer(db, own, "party", 2);
+    CHECK(inner.enter(20s) && !outer.enter(200ms));
 }
 
 /* Source compatibility with the forms that existing programs use. */

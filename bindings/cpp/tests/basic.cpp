@@ -592,8 +592,11 @@ void members(corering::db &db) {
     auto b = db.new_session();
 
     corering::group group(db, "members");
+    corering::group nested(db, "members/member");
+    nested.join(a);
     auto seen = group.members();
-    CHECK(seen.entries().empty() && !seen.next(milliseconds(1)));
+    nested.join(a);
+    CHECK(seen.entries().empty() && !seen.next(milliseconds(1)) && nested.members().entries().size() == 2);
     const auto first = group.join(a, "a");
     CHECK(seen.next(soon) && seen.entries().at(first) == "a");
     const auto second = group.join(b, "b");

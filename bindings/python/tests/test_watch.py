@@ -211,6 +211,31 @@ def test_a_group_and_a_registry_follow_their_members(db: corering.Database) -> N
             registry.discover("a/b")
 
 
+def test_recipes_with_nested_names_do_not_see_each_other(db: corering.Database) -> None:
+    outer, inner = recipes.Group(db, "g"), recipes.Group(db, "g/member")
+    with db.session() as session:
+        inner.join(session)
+        states = outer.watch(timeout=30)
+        assert next(states) == outer.members() == {}
+        inner.join(session)
+        member = outer.join(session)
+        assert next(states) == outer.members() == {member: b""} and len(inner.members()) == 2
+        assert recipes.DoubleBarrier(db, session, "b/party", 1).enter(30)
+        assert not recipes.DoubleBarrier(db, session, "b", 2).enter(0.2)
+
+
+def test_an_interrupted_entry_to_a_double_barrier_does_not_count_twice(db: corering.Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(*_: object) -> bool:
+        raise KeyboardInterrupt
+
+    with db.session() as session:
+        barrier = recipes.DoubleBarrier(db, session, "b", 2)
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(recipes.Mirror, "next", interrupt)
+            barrier.enter()
+        assert not barrier.enter(0.2)
+
+
 MEMBER = """
 import sys, time
 import corering

@@ -11,36 +11,64 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterator
-from typing import Optional, Union
+from typing import Callable, Optional, TypeVar, Union
 
 from .database import Database
 from .errors import CompactedError, DisconnectedError, Error, LaggedError
 from .locks import Lock, Session, lock_name
 from .settings import BytesLike, as_bytes
+from .snapshot import Snapshot
 from .watching import Event
 
 #: A snapshot of several groups has a version below this.
 _GROUP_VERSIONS_END = 1 << 48
+_READ_ATTEMPTS = 5
+
+_S = TypeVar("_S")
+_T = TypeVar("_T")
+
+
+def _read_whole(begin: Callable[[], contextlib.AbstractContextManager[_S]], read: Callable[[_S], _T]) -> _T:
+    """Starts over if a snapshot or scan ends with its connection. In an outage, `begin` raises."""
+    for _ in range(_READ_ATTEMPTS - 1):
+        with begin() as source, contextlib.suppress(DisconnectedError):
+            return read(source)
+    with begin() as source:
+        return read(source)
+
+
+def _entries(db: Database, prefix: bytes) -> dict[bytes, bytes]:
+    return _read_whole(lambda: db.scan(prefix=prefix), lambda scan: dict(scan))
+
+
+def _is_nested(prefix: bytes, key: bytes) -> bool:
+    return b"/" in key[len(prefix) :]
 
 
 class Mirror:
     """A local copy of the keys under a prefix, kept current by a watch. `entries` passes through
     every state in order, unless the watch ends. Then `next` reads all keys again. For one thread.
+
+    Unless `recursive`, it omits the keys that have a slash after the prefix.
     """
 
-    def __init__(self, db: Database, prefix: BytesLike) -> None:
-        self._db, self._prefix = db, as_bytes(prefix)
+    def __init__(self, db: Database, prefix: BytesLike, *, recursive: bool = True) -> None:
+        self._db, self._prefix, self._is_recursive = db, as_bytes(prefix), recursive
         self._is_closed = False
         self._begin()
+
+    def _admits(self, key: bytes) -> bool:
+        return self._is_recursive or not _is_nested(self._prefix, key)
+
+    def _read(self, view: Snapshot) -> tuple[int, dict[bytes, bytes]]:
+        return view.version, {key: value for key, value in view.scan(prefix=self._prefix) if self._admits(key)}
 
     def _begin(self) -> None:
         self._must_begin = True
         #: An event stays here until it is applied, so that an interruption does not lose it.
         self._event: Optional[Event] = None
         self._watch = self._db.watch(prefix=self._prefix)
-        with self._db.snapshot() as view:
-            self._seen = view.version
-            self.entries: dict[bytes, bytes] = dict(view.scan(prefix=self._prefix))
+        self._seen, self.entries = _read_whole(self._db.snapshot, self._read)
         if self._seen < _GROUP_VERSIONS_END:
             # Events cannot be compared with that version, but a watch can start from it.
             with self._watch:
@@ -68,7 +96,8 @@ class Mirror:
             if self._event is None:
                 return False
             is_new = self._event.version > self._seen
-            for change in self._event.changes if is_new else ():
+            changes = [change for change in self._event.changes if is_new and (change.is_range or self._admits(change.key))]
+            for change in changes:
                 if change.is_range:
                     for key in list(filter(change.covers, self.entries)):
                         del self.entries[key]
@@ -77,7 +106,7 @@ class Mirror:
                 else:
                     self.entries[change.key] = change.value
             self._event = None
-            if is_new:
+            if changes:
                 return True
         self._watch.close()
         self._begin()
@@ -199,15 +228,18 @@ class DoubleBarrier:
         """
         end = None if timeout is None else time.monotonic() + timeout
         self._end_round()
-        mirror = Mirror(self._db, self._prefix)
-        self._own_key, _ = self._db.put_sequential(self._prefix, b"", session=self._session)
-        # The mirror sees every state, including the one in which all had arrived and none had left.
-        while self._own_key not in mirror.entries or len(mirror.entries) < self._parties:
-            left = None if end is None else end - time.monotonic()
-            if (left is not None and left <= 0) or not mirror.next(left):
-                self._db.delete(self._own_key)
-                mirror.close()
-                return False
+        # An earlier call that has raised must not count as a second participant.
+        self._withdraw()
+        with contextlib.ExitStack() as unless_entered:
+            mirror = unless_entered.enter_context(Mirror(self._db, self._prefix, recursive=False))
+            self._own_key, _ = self._db.put_sequential(self._prefix, b"", session=self._session)
+            # The mirror sees every state, including the one in which all had arrived and none had left.
+            while self._own_key not in mirror.entries or len(mirror.entries) < self._parties:
+                left = None if end is None else end - time.monotonic()
+                if (left is not None and left <= 0) or not mirror.next(left):
+                    self._withdraw()
+                    return False
+            unless_entered.pop_all()
         self._round = set(mirror.entries)
         self._mirror = mirror
         return True
@@ -219,12 +251,17 @@ class DoubleBarrier:
         if self._mirror is None:
             raise ValueError("leave() requires a successful enter()")
         end = None if timeout is None else time.monotonic() + timeout
-        self._db.delete(self._own_key)
+        self._withdraw()
         while self._round & self._mirror.entries.keys():
             if not self._mirror.next(None if end is None else max(end - time.monotonic(), 0)):
                 return False
         self._end_round()
         return True
+
+    def _withdraw(self) -> None:
+        if self._own_key:
+            self._db.delete(self._own_key)
+            self._own_key = b""
 
     def _end_round(self) -> None:
         if self._mirror is not None:
@@ -252,13 +289,13 @@ class Group:
 
     def members(self) -> dict[bytes, bytes]:
         """Returns the members' keys and data, in the order in which they joined."""
-        return dict(self._db.scan(prefix=self._prefix))
+        return {key: about for key, about in _entries(self._db, self._prefix).items() if not _is_nested(self._prefix, key)}
 
     def watch(self, timeout: Optional[float] = None) -> Iterator[dict[bytes, bytes]]:
         """Yields the members, now and after each change. Stops after `timeout` seconds without a
         change.
         """
-        return _states(self._db, self._prefix, timeout)
+        return _states(self._db, self._prefix, timeout, recursive=False)
 
 
 class Registry:
@@ -284,18 +321,18 @@ class Registry:
 
     def discover(self, service: Union[str, BytesLike]) -> dict[bytes, bytes]:
         """Returns the instances of a service and their addresses."""
-        return _strip_prefix(self._service_prefix(service), dict(self._db.scan(prefix=self._service_prefix(service))))
+        return _strip_prefix(self._service_prefix(service), _entries(self._db, self._service_prefix(service)))
 
     def watch(self, service: Union[str, BytesLike], timeout: Optional[float] = None) -> Iterator[dict[bytes, bytes]]:
         """Yields the instances, now and after each change. Stops after `timeout` seconds without a
         change.
         """
         prefix = self._service_prefix(service)
-        return (_strip_prefix(prefix, state) for state in _states(self._db, prefix, timeout))
+        return (_strip_prefix(prefix, state) for state in _states(self._db, prefix, timeout, recursive=True))
 
 
-def _states(db: Database, prefix: bytes, timeout: Optional[float]) -> Iterator[dict[bytes, bytes]]:
-    with Mirror(db, prefix) as mirror:
+def _states(db: Database, prefix: bytes, timeout: Optional[float], *, recursive: bool) -> Iterator[dict[bytes, bytes]]:
+    with Mirror(db, prefix, recursive=recursive) as mirror:
         yield dict(sorted(mirror.entries.items()))
         while mirror.next(timeout):
             yield dict(sorted(mirror.entries.items()))
