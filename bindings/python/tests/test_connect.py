@@ -17,7 +17,7 @@ from typing import Any, Callable
 import corering
 import corering.aio
 import pytest
-from corering.recipes import Mirror
+from corering.recipes import Group, Mirror, Registry
 
 from .backends import Server, cluster, free_port, grown, tool, until
 
@@ -370,7 +370,7 @@ def test_a_handle_follows_its_single_server_into_a_cluster(tmp_path: Path, knows
         assert handles[0][b"k"] == b"v"
 
 
-@pytest.mark.parametrize("use", ["calls", "idle", "reads beside a broken link to the leader"])
+@pytest.mark.parametrize("use", ["calls", "idle", "reads beside a broken link to the leader", "idle beside a broken link to the leader"])
 def test_a_handle_learns_of_nodes_that_join(tmp_path: Path, use: str) -> None:
     with contextlib.ExitStack() as stack:
         first: list[Server] = []
@@ -378,10 +378,13 @@ def test_a_handle_learns_of_nodes_that_join(tmp_path: Path, use: str) -> None:
 
         def start(path: Path, *flags: object) -> Server:
             if flags and not handles:
-                handles.append(stack.enter_context(corering.connect(first[0].url, reads="strong" if use == "idle" else "any")))
-                if use.startswith("reads"):
+                handles.append(stack.enter_context(corering.connect(first[0].url, reads="any")))
+                if "broken" in use:
                     first[0].kill()
                     first[0].start()
+                if use.startswith("idle beside"):
+                    until(lambda: first[0].command("ROLE")[0] == "master")
+                    assert handles[0].get(b"n") is None
             first.append(Server(path, *flags))
             return first[-1]
 
@@ -578,6 +581,30 @@ def test_a_batch_does_not_hide_a_flush_with_an_unknown_outcome(server: Server) -
         batch.commit()
         batch.put(b"l", b"w").flush()
         assert dict(db.items()) == {b"k": b"v", b"l": b"w"}
+
+
+def test_recipes_read_again_if_the_connection_ends_meanwhile(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    def cut_after_next(name: str) -> None:
+        method, cuts = getattr(corering.Database, name), [True]
+
+        def call(*arguments: Any, **options: Any) -> object:
+            opened = method(*arguments, **options)
+            if cuts and cuts.pop():
+                assert server.command("CLIENT", "KILL", "TYPE", "normal") >= 1
+            return opened
+
+        monkeypatch.setattr(corering.Database, name, call)
+
+    with corering.connect(server.url) as db, db.session() as session:
+        group, registry = Group(db, "g"), Registry(db)
+        members = {group.join(session): b""}
+        registry.register(session, "web", "1", b"host")
+        cut_after_next("snapshot")
+        assert next(group.watch()) == members
+        cut_after_next("scan")
+        assert group.members() == members
+        cut_after_next("scan")
+        assert registry.discover("web") == {b"1": b"host"}
 
 
 def test_a_mirror_reads_again_after_an_outage_beyond_the_timeout(server: Server) -> None:

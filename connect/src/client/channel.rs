@@ -9,7 +9,7 @@ mod children;
 use std::cell::Cell;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering::*};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -91,6 +91,10 @@ impl State {
         self.link = Err((now, error));
     }
 
+    fn is_idle(&self) -> bool {
+        self.calls.open.is_empty() && self.buffer.is_some()
+    }
+
     fn needs_worker(&self) -> bool {
         match &self.link {
             Ok(link) => self.buffer.is_some() && (!self.calls.callbacks.is_empty() || link.has_output()),
@@ -121,7 +125,10 @@ impl Channel {
             is_closed: false,
         };
         let (welcome, replies, clock_offset_ms) = Default::default();
-        Ok(Arc::new(Channel { dialer, common, welcome, replies, clock_offset_ms, wake, state: Mutex::new(state) }))
+        let channel =
+            Arc::new(Channel { dialer, common, welcome, replies, clock_offset_ms, wake, state: state.into() });
+        lock(&channel.dialer.channels).push(Arc::downgrade(&channel));
+        Ok(channel)
     }
 
     /// Returns an unconnected channel to the same database. Waits for no lock of this one.
@@ -228,10 +235,10 @@ impl Channel {
         } else if bytes.len() > state.request_bytes_max {
             return Err(too_large(state.request_bytes_max));
         }
-        if state.calls.open.is_empty() && state.buffer.is_some() {
+        if state.is_idle() {
             state.next_sweep = now + TICK;
             if state.link.as_mut().is_ok_and(|link| !link.resume(now)) {
-                self.read_to_end(&mut state, now);
+                self.read_idle(&mut state, now);
             }
         }
         let (id, effect) = (self.new_id(), request.effect());
@@ -408,6 +415,7 @@ impl Channel {
             failures =
                 if std::mem::replace(&mut replies, self.replies.load(Relaxed)) == replies { failures + 1 } else { 0 };
             thread::sleep(pause(failures));
+            self.read_idle_siblings();
             let dialed = self.dialer.dial(earliest.max(Instant::now() + ROUND_TIMEOUT / 5));
             state = lock(&self.state);
             match dialed {
@@ -444,14 +452,28 @@ impl Channel {
         lock(&self.state)
     }
 
-    /// Gives up an idle link that the server has closed. It may have named new nodes before.
-    fn read_to_end(&self, state: &mut State, now: Instant) {
+    /// Reads what has arrived on a link without calls: notices of new nodes, and perhaps its end.
+    fn read_idle(&self, state: &mut State, now: Instant) {
         let mut buffer = [0; 4096];
         while let Ok(link) = &state.link
-            && let Ok(len @ 1..) = link::read(&link.socket, &mut buffer)
-            && self.dispatch(state, &buffer[..len], now).is_ok()
-        {}
-        state.lose_link(Error::disconnected("the server closed the connection"), now);
+            && link.is_readable()
+        {
+            let received = link::read(&link.socket, &mut buffer);
+            if let Err(error) = received.and_then(|len| self.dispatch(state, &buffer[..len], now)) {
+                state.lose_link(error, now);
+            }
+        }
+    }
+
+    /// The addresses that a dial needs may lie unread on another link of the handle.
+    fn read_idle_siblings(&self) {
+        let siblings = Vec::from_iter(lock(&self.dialer.channels).iter().filter_map(Weak::upgrade));
+        for sibling in siblings {
+            let mut state = lock(&sibling.state);
+            if state.is_idle() {
+                sibling.read_idle(&mut state, Instant::now());
+            }
+        }
     }
 
     fn dispatch(&self, state: &mut State, bytes: &[u8], now: Instant) -> Result<()> {

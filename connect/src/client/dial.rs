@@ -3,12 +3,13 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use rustls::{ClientConfig, ClientConnection};
 use socket2::{Domain, SockAddr, Socket, Type};
 
+use super::channel::Channel;
 use super::identity::Identity;
 use super::keyspaces::OpenKeyspaces;
 use super::link::{Link, Liveness};
@@ -56,6 +57,8 @@ pub struct Dialer {
     pub first_nodes: OnceLock<Vec<String>>,
     /// The cluster's nodes, as they were reported to any dialer of the handle.
     nodes: Arc<Mutex<Vec<String>>>,
+    /// The channels of all dialers of the handle.
+    pub channels: Arc<Mutex<Vec<Weak<Channel>>>>,
     client: u128,
     state: Mutex<DialState>,
 }
@@ -138,7 +141,7 @@ fn refusal(line: &str) -> Error {
 
 impl Dialer {
     pub fn new(target: Target, options: ConnectOptions, keyspaces: OpenKeyspaces, identity: Arc<Identity>) -> Dialer {
-        let (messages, owner, transient_sessions, first_nodes, nodes, state) = Default::default();
+        let (messages, owner, transient_sessions, first_nodes, nodes, channels, state) = Default::default();
         Dialer {
             target,
             options,
@@ -149,6 +152,7 @@ impl Dialer {
             transient_sessions,
             first_nodes,
             nodes,
+            channels,
             client: u128::from(random()) << 64 | u128::from(random()),
             state,
         }
@@ -157,7 +161,7 @@ impl Dialer {
     /// Returns a dialer for another connection of the same handle. What either learns of the nodes serves both.
     pub fn sibling(&self, target: Target) -> Dialer {
         let new = Dialer::new(target, self.options.clone(), self.keyspaces.clone(), Arc::clone(&self.identity));
-        Dialer { nodes: Arc::clone(&self.nodes), ..new }
+        Dialer { nodes: Arc::clone(&self.nodes), channels: Arc::clone(&self.channels), ..new }
     }
 
     /// Returns a dialer for a data group of the same cluster.

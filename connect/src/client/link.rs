@@ -219,7 +219,16 @@ impl Link {
             return true;
         }
         self.pinged = now;
-        !matches!(poll(&mut [PollFd::new(&*self.socket, PollFlags::RDHUP)], Some(&Timespec::default())), Ok(1))
+        !self.has_event(PollFlags::RDHUP)
+    }
+
+    /// Whether a read would return at once.
+    pub fn is_readable(&self) -> bool {
+        self.has_event(PollFlags::IN)
+    }
+
+    fn has_event(&self, event: PollFlags) -> bool {
+        matches!(poll(&mut [PollFd::new(&*self.socket, event)], Some(&Timespec::default())), Ok(1))
     }
 
     /// Also ends the stream for forked children that have the descriptor.
