@@ -49,6 +49,7 @@ pub(super) async fn restore(
             copier.check_unless_gap(&open_backup_table(source, &table, &dir.join(backup_table_path(&table)))?).await?;
         }
     }
+    let _lock = begin_restore(&host.fs())?;
     Ok(merge_groups(&copier, source, &groups, host, true).await?.report)
 }
 
@@ -60,6 +61,7 @@ pub(crate) struct Merged {
     pub keyspaces: RefCell<BTreeSet<Keyspace>>,
 }
 
+/// Completes a restore that has begun in `host`'s directory.
 pub(crate) async fn merge_groups(
     copier: &TableCopier,
     source: &Arc<dyn Fs>,
@@ -76,7 +78,7 @@ pub(crate) async fn merge_groups(
         set_backs: Default::default(),
         ..restored_superblock(root, last_issued(groups), &**host)
     };
-    let (_lock, env) = (begin_restore(&fs)?, restored_env(&**host, &superblock));
+    let env = restored_env(&**host, &superblock);
     copy_keyring(source, &fs)?;
     let mut parts = PreparedParts::default();
     for (group, shard) in groups.iter().flat_map(|group| (0..superblock.shards).map(move |at| (group, ShardId(at)))) {

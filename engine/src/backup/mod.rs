@@ -31,11 +31,11 @@ pub use groups::{BackupTarget, ClusterBackup, ClusterBackupOptions, GroupCapture
 pub(crate) use groups::{has_interrupted_backup, is_cluster_backup, is_group_dir, read_groups, require_complete};
 pub(crate) use merge::merge_groups;
 pub use replicas::GroupImages;
-pub use restore::{RestoreOptions, RestoreReport, restore, restore_above, restore_on, restore_with_key};
 pub(crate) use restore::{
-    begin_restore, check_not_salvaging, check_openable, open_backup_table, remove_restore_marker as forget_mark,
-    restored_env, restored_superblock,
+    DirLock, begin_restore, check_not_salvaging, check_openable, mark_and_clear, open_backup_table,
+    remove_restore_marker as forget_mark, restored_env, restored_superblock,
 };
+pub use restore::{RestoreOptions, RestoreReport, restore, restore_above, restore_on, restore_with_key};
 pub(crate) use snapshot_source::SnapshotSource;
 pub(crate) use snapshot_target::{SnapshotTarget, SuspendedTarget};
 pub use stats::{ArchiveGap, ArchiveStats, BackupStats};

@@ -245,13 +245,20 @@ pub fn begin_restore(fs: &Arc<dyn Fs>) -> Result<DirLock> {
 
 /// Like [`begin_restore`], for a directory that may have the `allowed` files.
 fn begin_beside(fs: &Arc<dyn Fs>, allowed: &[&str]) -> Result<DirLock> {
-    let names = list(fs, "")?;
-    let was_interrupted = names.iter().any(|name| name == RESTORING_FILE);
-    if let Some(name) = names.iter().find(|name| !was_interrupted && !allowed.contains(&name.as_str())) {
-        let root = fs.root();
-        return Err(Error::invalid(format!("{} is not empty: it contains {name}", root.display())));
-    }
-    mark_and_clear(fs)
+    let check = || {
+        check_not_salvaging(fs)?;
+        let names = list(fs, "")?;
+        let was_interrupted = names.iter().any(|name| name == RESTORING_FILE);
+        match names.iter().find(|name| !was_interrupted && !allowed.contains(&name.as_str())) {
+            Some(name) => Err(Error::invalid(format!("{} is not empty: it contains {name}", fs.root().display()))),
+            None => Ok(()),
+        }
+    };
+    // Locking creates a file, and the lock's previous holder may have completed a database meanwhile.
+    check()?;
+    let lock = lock(fs)?;
+    check()?;
+    mark_and_clear(fs, lock)
 }
 
 /// Like [`begin_restore`], for a new replica. An existing replica is discarded.
@@ -260,13 +267,12 @@ pub(super) fn begin_replica(fs: &Arc<dyn Fs>) -> Result<DirLock> {
     let exists = fs.exists(path).map_err(|error| Error::io("look for", fs.root().join(path), error))?;
     let record = if exists { MirrorFile::peek(fs, path)? } else { None };
     let is_replica = record.is_some_and(|bytes| Superblock::decode(&bytes).is_ok_and(|record| record.is_replica));
-    if is_replica { mark_and_clear(fs) } else { begin_beside(fs, &[LOCK_FILE, KEYRING_FILE]) }
+    if is_replica { mark_and_clear(fs, lock(fs)?) } else { begin_beside(fs, &[LOCK_FILE, KEYRING_FILE]) }
 }
 
 /// Marks a directory and removes the files that would make it a database.
-fn mark_and_clear(fs: &Arc<dyn Fs>) -> Result<DirLock> {
+pub fn mark_and_clear(fs: &Arc<dyn Fs>, lock: DirLock) -> Result<DirLock> {
     let marker = Path::new(RESTORING_FILE);
-    let lock = lock(fs)?;
     let names = list(fs, "")?;
     if !names.iter().any(|name| name == RESTORING_FILE) {
         fs.open(marker, OpenMode::CreateNew).map_err(|error| Error::io("create", fs.root().join(marker), error))?;
@@ -312,14 +318,15 @@ pub fn check_openable(fs: &Arc<dyn Fs>, has_superblock: bool) -> Result<()> {
 pub fn check_not_salvaging(fs: &Arc<dyn Fs>) -> Result<()> {
     let path = fs.root().join(SALVAGING_FILE);
     if fs.exists(Path::new(SALVAGING_FILE)).map_err(|error| Error::io("look for", &path, error))? {
-        let what = "a salvage into this directory was interrupted, and the database is incomplete: run it again";
+        let what = "a salvage into this directory is running or was interrupted, and the database is incomplete: \
+            wait for it, run it again, or empty the directory";
         return Err(Error::Incompatible { path, what: what.to_owned() });
     }
     Ok(())
 }
 
 /// A held directory lock.
-pub(super) type DirLock = Box<dyn std::any::Any + Send + Sync>;
+pub type DirLock = Box<dyn std::any::Any + Send + Sync>;
 
 struct Restorer<'a> {
     copier: TableCopier,

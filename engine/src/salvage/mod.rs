@@ -33,6 +33,7 @@ use corering_wal::journal_file::JournalContents;
 
 pub use self::convert::{ConversionKeys, convert, convert_on};
 use self::log::SalvagedLog;
+use self::marker::Marker;
 use self::target::Target;
 use crate::backup::{
     TableCopier, is_backup, is_cluster_backup, list, merge_groups, read_backup_root, read_groups, restored_superblock,
@@ -138,12 +139,13 @@ pub fn salvage_with_key(
     if is_cluster_backup(&list(&fs, "")?) {
         return salvage_groups(&fs, to, key, losses);
     }
-    let (target, shards) = if is_backup(&fs)? {
+    let (target, marker, shards) = if is_backup(&fs)? {
         copy_backup(&*source, to, key, &mut losses)?
     } else {
         copy_database(fs, to, key, &mut losses)?
     };
     let keys = audit_target(to, key, &target.keyspaces(), &mut losses)?;
+    marker.end()?;
     Ok(SalvageReport { shards, keys, losses: losses.list })
 }
 
@@ -155,13 +157,15 @@ fn salvage_groups(
     mut losses: Losses<'_>,
 ) -> Result<SalvageReport> {
     let (_lock, groups) = (lock_to_read(fs)?, read_groups(fs)?);
-    marker::begin(to)?;
+    let (marker, target_lock) = Marker::begin(to)?;
     let host: Arc<dyn Host> = Arc::new(Machine::new(to, false)?);
     let host = fs.cipher().map(|cipher| cipher.attach_to_host(&host)).unwrap_or(host);
     let copier = TableCopier::urgent(InlineExecutor::executor(), &host.clock());
     let merged = futures_lite::future::block_on(merge_groups(&copier, fs, &groups, &host, false))?;
+    drop(target_lock);
     merged.gaps.iter().for_each(|gap| losses.add_gap(fs.root(), 0, "a block is damaged", gap));
     let keys = audit_target(to, key, &Vec::from_iter(merged.keyspaces.take()), &mut losses)?;
+    marker.end()?;
     Ok(SalvageReport { shards: merged.report.shards, keys, losses: losses.list })
 }
 
@@ -171,13 +175,13 @@ fn copy_database(
     to: &Path,
     key: Option<&EncryptionKey>,
     losses: &mut Losses<'_>,
-) -> Result<(Target, u16)> {
+) -> Result<(Target, Marker, u16)> {
     let _lock = lock(&fs)?;
     let source_db = identify_source(fs, losses)?;
     if source_db.superblock.is_some_and(|superblock| superblock.slots.is_some()) {
         return Err(partial_database_error(&source_db.fs));
     }
-    let target = Target::create(to, key, source_db.shards, source_db.superblock.as_ref())?;
+    let (target, marker) = Target::create(to, key, source_db.shards, source_db.superblock.as_ref())?;
     futures_lite::future::block_on(copy_shards(&source_db, &target, losses))?;
     let has_member_file = || source_db.fs.exists(Path::new(MEMBER_FILE)).unwrap_or(true);
     if source_db.superblock.map_or_else(has_member_file, |superblock| superblock.is_replica) {
@@ -185,7 +189,7 @@ fn copy_database(
                     `corering cluster alone` on the directory first";
         losses.add(source_db.fs.root().join(ENTRIES_DIR), 0, what);
     }
-    Ok((target, source_db.shards))
+    Ok((target, marker, source_db.shards))
 }
 
 /// Like [`copy_database`], for a backup, whose root file must be intact.
@@ -194,7 +198,7 @@ fn copy_backup(
     to: &Path,
     key: Option<&EncryptionKey>,
     losses: &mut Losses<'_>,
-) -> Result<(Target, u16)> {
+) -> Result<(Target, Marker, u16)> {
     let fs = source.fs();
     let _lock = lock_to_read(&fs)?;
     let root = read_backup_root(&fs)?;
@@ -202,14 +206,14 @@ fn copy_backup(
         return Err(partial_database_error(&fs));
     }
     let shards = root.superblock.shards;
-    let target = Target::create(to, key, shards, Some(&restored_superblock(&root, root.at, source)))?;
+    let (target, marker) = Target::create(to, key, shards, Some(&restored_superblock(&root, root.at, source)))?;
     futures_lite::future::block_on(async {
         for shard in &root.shards {
             let runs = tables::salvage_backup_runs(&fs, &target, shard, losses).await?;
             let lost = target.write_shard(shard.manifest.shard, Vec::new(), runs, root.at).await?;
             losses.add_lost_values(&fs.root(), &lost);
         }
-        Ok((target, shards))
+        Ok((target, marker, shards))
     })
 }
 
@@ -307,7 +311,7 @@ fn read_manifest(source_db: &SourceDb, shard: ShardId, losses: &mut Losses<'_>) 
 }
 
 /// Counts the keys of the new database, and reports the collections that lack pages and the
-/// keyspaces that lack names. That completes the salvage.
+/// keyspaces that lack names.
 fn audit_target(
     to: &Path,
     key: Option<&EncryptionKey>,
@@ -352,7 +356,6 @@ fn audit_target(
         losses.add(to, 0, INTERRUPTED_IMPORT);
     }
     engine.close()?;
-    marker::end(to)?;
     Ok(keys)
 }
 

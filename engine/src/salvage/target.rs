@@ -26,7 +26,7 @@ use corering_lsm::source::Source;
 use corering_lsm::table_set::{Run, TableSet};
 use corering_runtime::{Executor, Fs, Host, InlineExecutor};
 
-use super::marker;
+use super::marker::Marker;
 use crate::backup::forget_mark;
 use crate::encryption::{EncryptionKey, unlock_dir};
 use crate::engine::Engine;
@@ -45,8 +45,15 @@ pub struct Target {
 
 impl Target {
     /// Creates an empty database that keeps the old one's commit number and lease guarantees.
-    pub fn create(to: &Path, key: Option<&EncryptionKey>, shards: u16, old: Option<&Superblock>) -> Result<Target> {
-        forget_mark(&marker::begin(to)?)?;
+    pub(super) fn create(
+        to: &Path,
+        key: Option<&EncryptionKey>,
+        shards: u16,
+        old: Option<&Superblock>,
+    ) -> Result<(Target, Marker)> {
+        let (marker, lock) = Marker::begin(to)?;
+        forget_mark(&marker.fs)?;
+        drop(lock);
         let options = Options {
             shards: Some(shards),
             error_if_exists: true,
@@ -76,7 +83,7 @@ impl Target {
             };
             mirror.save(&record.encode())?;
         }
-        Ok(Target::new(&*host, &own))
+        Ok((Target::new(&*host, &own), marker))
     }
 
     /// For a directory that has the empty shards of the database with the superblock `own`.

@@ -147,6 +147,28 @@ fn an_interrupted_salvage_leaves_no_database_and_can_be_repeated() {
 }
 
 #[test]
+fn no_other_tool_takes_the_target_of_a_running_salvage() {
+    let dir = tempfile::tempdir().unwrap();
+    let keys = create_database(dir.path()).len() as u64;
+    let [from, copy, backup, to] = ["whole", "copy", "backup", "new"].map(|name| dir.path().join(name));
+    files::copy(&from, &copy);
+    let engine = Engine::open(&copy, options()).unwrap();
+    engine.backup(&backup).unwrap();
+    engine.close().unwrap();
+    let mut tries = 0;
+    let mut interfere = |_: &Path| {
+        tries += 1;
+        assert!(matches!(salvage(&copy, &to, &mut |_| {}), Err(corering_engine::Error::Locked { .. })));
+        assert!(matches!(corering_engine::destroy::destroy(&to), Err(corering_engine::Error::Locked { .. })));
+        let restored = corering_engine::backup::restore(&backup, None, &to, &Default::default());
+        assert!(restored.is_err_and(|error| error.to_string().contains("a salvage into this directory")));
+    };
+    assert_eq!(salvage(&from, &to, &mut interfere).unwrap().keys, keys);
+    assert!(tries > 2);
+    Engine::open(&to, options()).unwrap().close().unwrap();
+}
+
+#[test]
 fn data_is_salvaged_without_a_superblock_or_manifest() {
     let dir = tempfile::tempdir().unwrap();
     let rows = create_database(dir.path());
