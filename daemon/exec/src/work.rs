@@ -288,10 +288,8 @@ impl<'a> Work<'a> {
         let (keyspace, lookups) = (ctx.keyspace(), std::sync::Arc::clone(&ctx.lookups));
         let may_unblock = sources.len() < keys.len();
         let op = move |tx: &mut Tx<'_>| {
-            for key in &sources {
-                lookups.count_in_operation(tx.has(keyspace, key)?);
-            }
-            f(tx)
+            let found = sources.iter().map(|key| tx.has(keyspace, key)).collect::<Result<Vec<_>, _>>()?;
+            f(tx).inspect(|_| found.into_iter().for_each(|found| lookups.count_in_operation(found)))
         };
         Ok(Work { may_unblock, ..Work::atomic(keys, 0, op)? })
     }
