@@ -11,6 +11,7 @@
 #include <corering.hpp>
 
 #include <map>
+#include <random>
 #include <set>
 
 /* The recipes need C++17 and exceptions. */
@@ -151,7 +152,13 @@ public:
         options.wait = wait;
         lock won = session_.acquire(name_, options);
         // The key is deleted with the session that wrote it last, not with an earlier leader's.
-        db_.put(key_, who, ephemeral(session_, guarded_by(won)));
+        auto published = db_.try_put(key_, who, ephemeral(session_, guarded_by(won)));
+        if (!published) {
+            // The caller never gets the lock, so it could not resign.
+            const corering::deadline limit(milliseconds(1000));
+            (void)db_.try_erase(key_, guarded_by(won));
+            throw error(published.error());
+        }
         return won;
     }
     /// Gives up the leadership. There is no leader until the next candidate takes over.
@@ -221,7 +228,7 @@ private:
 };
 
 /// A double barrier: `parties` participants enter together and leave together. A participant that
-/// dies counts as having left.
+/// dies counts as having left. After an exception, repeat the call.
 class double_barrier {
 public:
     double_barrier(db &database, session &own, const std::string &name, std::size_t parties)
@@ -231,23 +238,35 @@ public:
     /// times out just as the last one arrives may have been counted.
     bool enter(std::optional<milliseconds> wait = std::nullopt) {
         const auto until = deadline(wait);
-        // An earlier call that has thrown must not count as a second participant.
-        withdraw();
-        mirror_.emplace(db_, prefix_, false);
-        own_ = db_.put_sequential(prefix_, "", ephemeral(session_));
-        // The mirror sees every state, including the one in which all had arrived and none had
-        // left.
-        while (mirror_->entries().count(own_) == 0 || mirror_->entries().size() < parties_) {
-            if (!mirror_->next(left(wait, until))) {
+        if (mirror_) {
+            withdraw();
+        }
+        mirror seen(db_, prefix_, false);
+        // A repeated call writes the same key, because the first may have written it.
+        if (own_.empty()) {
+            earlier_.clear();
+            for (const auto &one : seen.entries()) {
+                if (one.second == has_left) {
+                    earlier_.insert(one.first);
+                }
+            }
+            own_ = prefix_ + random_name();
+        }
+        db_.put(own_, "", ephemeral(session_));
+        while (seen.entries().count(own_) == 0 || arrived(seen) < parties_) {
+            if (!seen.next(left(wait, until))) {
                 withdraw();
-                mirror_.reset();
                 return false;
             }
         }
         round_.clear();
-        for (const auto &one : mirror_->entries()) {
-            round_.insert(one.first);
+        for (const auto &one : seen.entries()) {
+            if (earlier_.count(one.first) == 0) {
+                round_.insert(one.first);
+            }
         }
+        is_leaving_ = false;
+        mirror_.emplace(std::move(seen));
         return true;
     }
     /// Waits until all participants that entered together have left. Returns false on timeout,
@@ -257,19 +276,37 @@ public:
             throw error(failure{CORERING_ERROR_INVALID_ARGUMENT, "leave() requires a successful enter()"});
         }
         const auto until = deadline(wait);
-        withdraw();
+        if (!is_leaving_) {
+            auto written = db_.try_put(own_, has_left, ephemeral(session_));
+            if (!written && written.error().code != CORERING_ERROR_NO_SESSION) {
+                throw error(written.error());
+            }
+            is_leaving_ = true;
+        }
         while (has_participants()) {
             if (!mirror_->next(left(wait, until))) {
                 return false;
             }
         }
-        mirror_.reset();
+        withdraw();
         return true;
     }
 
 private:
     using time = std::chrono::steady_clock::time_point;
 
+    /// A participant's key is empty until it leaves, and stays until all have left. So one that has
+    /// missed changes still finds the others.
+    static constexpr const char *has_left = "left";
+
+    static std::string random_name() {
+        std::random_device source;
+        std::string name(20, '0');
+        for (char &digit : name) {
+            digit = "0123456789abcdef"[source() % 16];
+        }
+        return name;
+    }
     static time deadline(std::optional<milliseconds> wait) {
         return std::chrono::steady_clock::now() + wait.value_or(milliseconds(0));
     }
@@ -280,14 +317,21 @@ private:
         return std::chrono::duration_cast<milliseconds>(until - std::chrono::steady_clock::now());
     }
     void withdraw() {
-        if (!own_.empty()) {
-            db_.erase(own_);
-            own_.clear();
+        db_.erase(own_);
+        own_.clear();
+        mirror_.reset();
+    }
+    std::size_t arrived(const mirror &seen) const {
+        std::size_t count = seen.entries().size();
+        for (const std::string &one : earlier_) {
+            count -= seen.entries().count(one);
         }
+        return count;
     }
     bool has_participants() const {
         for (const std::string &one : round_) {
-            if (mirror_->entries().count(one) != 0) {
+            const auto found = mirror_->entries().find(one);
+            if (found != mirror_->entries().end() && found->second.empty()) {
                 return true;
             }
         }
@@ -299,7 +343,9 @@ private:
     std::string prefix_;
     std::size_t parties_;
     std::string own_;
-    std::set<std::string> round_;
+    bool is_leaving_ = false;
+    /// The keys of the previous round, and of this one.
+    std::set<std::string> earlier_, round_;
     std::optional<mirror> mirror_;
 };
 

@@ -224,16 +224,44 @@ def test_recipes_with_nested_names_do_not_see_each_other(db: corering.Database) 
         assert not recipes.DoubleBarrier(db, session, "b", 2).enter(0.2)
 
 
-def test_an_interrupted_entry_to_a_double_barrier_does_not_count_twice(db: corering.Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupt(*_: object) -> bool:
+def interrupt_once(monkeypatch: pytest.MonkeyPatch, owner: type, method: str) -> None:
+    def call(*arguments: object, **options: object) -> None:
+        monkeypatch.undo()
+        if method == "put":
+            getattr(owner, method)(*arguments, **options)
         raise KeyboardInterrupt
 
+    monkeypatch.setattr(owner, method, call)
+
+
+@pytest.mark.parametrize("step", [(corering.Database, "put"), (recipes.Mirror, "next")])
+def test_an_interrupted_entry_to_a_double_barrier_can_be_repeated(
+    db: corering.Database, monkeypatch: pytest.MonkeyPatch, step: tuple[type, str]
+) -> None:
     with db.session() as session:
-        barrier = recipes.DoubleBarrier(db, session, "b", 2)
-        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-            patch.setattr(recipes.Mirror, "next", interrupt)
-            barrier.enter()
-        assert not barrier.enter(0.2)
+        one, other = (recipes.DoubleBarrier(db, session, "b", 2) for _ in range(2))
+        interrupt_once(monkeypatch, *step)
+        with pytest.raises(KeyboardInterrupt):
+            one.enter()
+        assert not one.enter(0.2)
+
+        # This time the other passes meanwhile, and begins to leave.
+        interrupt_once(monkeypatch, *step)
+        with pytest.raises(KeyboardInterrupt):
+            one.enter()
+        assert other.enter(30) and not other.leave(0.05)
+        assert one.enter(30) and one.leave(30)
+        assert not one.enter(0.2), "a participant of the last round was counted"
+        assert other.leave(30) and list(db.scan(prefix=b"b/")) == []
+
+
+def test_an_interrupted_campaign_leaves_no_leader(db: corering.Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    with db.session() as session:
+        election = recipes.Election(db, session, "e")
+        interrupt_once(monkeypatch, corering.Database, "put")
+        with pytest.raises(KeyboardInterrupt):
+            election.campaign(b"one")
+        assert election.leader() is None and not db.locks()
 
 
 MEMBER = """

@@ -9,12 +9,14 @@ change.
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from collections.abc import Iterator
 from typing import Callable, Optional, TypeVar, Union
 
 from .database import Database
-from .errors import CompactedError, DisconnectedError, Error, LaggedError
+from .deadlines import deadline
+from .errors import CompactedError, DisconnectedError, Error, LaggedError, NoSessionError
 from .locks import Lock, Session, lock_name
 from .settings import BytesLike, as_bytes
 from .snapshot import Snapshot
@@ -143,6 +145,8 @@ class Election:
             self._db.put(self._key, who, guard=lock, session=self._session)
         except BaseException:
             # The caller never gets the lock, so it could not resign.
+            with contextlib.suppress(Error), deadline(1):
+                self._db.delete(self._key, guard=lock)
             with contextlib.suppress(Error):
                 lock.release()
             raise
@@ -213,34 +217,44 @@ class Barrier:
 
 class DoubleBarrier:
     """A double barrier: `parties` participants enter together and leave together. A participant
-    that dies counts as having left.
+    that dies counts as having left. After an exception, repeat the call.
     """
+
+    # A participant's key is empty until it leaves, and stays until all have left. So one that has
+    # missed changes still finds the others.
+    _LEFT = b"left"
 
     def __init__(self, db: Database, session: Session, name: Union[str, BytesLike], parties: int) -> None:
         self._db, self._session, self._parties = db, session, parties
         self._prefix = lock_name(name) + b"/party/"
         self._mirror: Optional[Mirror] = None
         self._own_key = b""
+        self._has_left = False
+        #: The keys of the previous round, and of this one.
+        self._earlier: set[bytes] = set()
+        self._round: set[bytes] = set()
 
     def enter(self, timeout: Optional[float] = None) -> bool:
         """Waits until all participants have entered. Returns false on timeout. A participant that
         times out just as the last one arrives may have been counted.
         """
         end = None if timeout is None else time.monotonic() + timeout
-        self._end_round()
-        # An earlier call that has raised must not count as a second participant.
-        self._withdraw()
+        if self._mirror is not None:
+            self._withdraw()
         with contextlib.ExitStack() as unless_entered:
             mirror = unless_entered.enter_context(Mirror(self._db, self._prefix, recursive=False))
-            self._own_key, _ = self._db.put_sequential(self._prefix, b"", session=self._session)
-            # The mirror sees every state, including the one in which all had arrived and none had left.
-            while self._own_key not in mirror.entries or len(mirror.entries) < self._parties:
+            # A repeated call writes the same key, because the first may have written it.
+            if not self._own_key:
+                self._earlier = {key for key, state in mirror.entries.items() if state == self._LEFT}
+                self._own_key = self._prefix + os.urandom(10).hex().encode()
+            self._db.put(self._own_key, b"", session=self._session)
+            while self._own_key not in mirror.entries or self._arrived(mirror) < self._parties:
                 left = None if end is None else end - time.monotonic()
                 if (left is not None and left <= 0) or not mirror.next(left):
                     self._withdraw()
                     return False
+            self._round, self._has_left = mirror.entries.keys() - self._earlier, False
             unless_entered.pop_all()
-        self._round = set(mirror.entries)
         self._mirror = mirror
         return True
 
@@ -251,22 +265,24 @@ class DoubleBarrier:
         if self._mirror is None:
             raise ValueError("leave() requires a successful enter()")
         end = None if timeout is None else time.monotonic() + timeout
-        self._withdraw()
-        while self._round & self._mirror.entries.keys():
+        if not self._has_left:
+            with contextlib.suppress(NoSessionError):
+                self._db.put(self._own_key, self._LEFT, session=self._session)
+            self._has_left = True
+        while any(self._mirror.entries.get(key) == b"" for key in self._round):
             if not self._mirror.next(None if end is None else max(end - time.monotonic(), 0)):
                 return False
-        self._end_round()
+        self._withdraw()
         return True
 
-    def _withdraw(self) -> None:
-        if self._own_key:
-            self._db.delete(self._own_key)
-            self._own_key = b""
+    def _arrived(self, mirror: Mirror) -> int:
+        return len(mirror.entries) - len(self._earlier & mirror.entries.keys())
 
-    def _end_round(self) -> None:
-        if self._mirror is not None:
-            self._mirror.close()
-            self._mirror = None
+    def _withdraw(self) -> None:
+        self._db.delete(self._own_key)
+        mirror, self._mirror, self._own_key = self._mirror, None, b""
+        if mirror is not None:
+            mirror.close()
 
 
 class Group:
