@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -410,6 +411,19 @@ def test_a_watch_that_has_all_changes_outlasts_the_start_of_a_cluster(server: Se
         assert event is not None and [change.key for change in event.changes] == [b"k2"]
         with pytest.raises(corering.CompactedError), db.watch(prefix=b"k", since=missed) as late:
             late.next(30)
+
+
+def test_a_resumed_watch_learns_its_progress_before_a_whole_poll_has_passed(server: Server) -> None:
+    def seconds_to_catch_up() -> float:
+        version = db.put(b"other", b"")
+        server.command("CLIENT", "KILL", "TYPE", "normal")
+        began = time.monotonic()
+        until(lambda: watch.progress >= version)
+        return time.monotonic() - began
+
+    with corering.connect(server.url) as db, db.watch(prefix=b"k") as watch:
+        # A poll lasts a second. A busy machine may need several tries.
+        assert any(seconds_to_catch_up() < 0.7 for _ in range(20))
 
 
 def test_the_copy_of_a_killed_database_repeats_no_fencing_token(server: Server, tmp_path: Path) -> None:

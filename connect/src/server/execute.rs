@@ -11,6 +11,10 @@ use crate::engine::wire::Wire;
 use crate::protocol::{DirectoryOp, GroupVersion, Header, KeyspaceOp, Request, TxOp};
 use crate::stats::corering_stats;
 
+/// A resumed watch soon learns its progress. The next leader may be a new replica, whose log does not
+/// reach back to the term or the split at which the watch stands.
+const FIRST_POLL_MS: u64 = 50;
+
 impl Session {
     pub async fn execute(&self, header: Header, request: &[u8]) -> Encoded {
         if self.slots.get().is_some() {
@@ -71,15 +75,15 @@ impl Session {
             Request::Count { source, options, limit } => encoded(self.count(header, source, options, limit).await?),
             Request::Estimate { source, range } => self.estimate(source, range).await,
             Request::Watch { object, starts_at_split, spec, .. } => {
-                let watch = match self.object::<Watch>(object) {
-                    Ok(watch) => watch,
-                    Err(_) if starts_at_split => self.insert(
-                        object,
-                        client.watch_since_split(spec.keyspace, spec.keys, spec.options.limit_bytes)?,
-                    )?,
-                    Err(_) => self.insert(object, client.watch_selection(spec.keyspace, spec.keys, spec.options)?)?,
+                if let Ok(watch) = self.object::<Watch>(object) {
+                    return self.poll_watch(header, &watch).await;
+                }
+                let watch = match starts_at_split {
+                    true => client.watch_since_split(spec.keyspace, spec.keys, spec.options.limit_bytes)?,
+                    false => client.watch_selection(spec.keyspace, spec.keys, spec.options)?,
                 };
-                self.poll_watch(header, &watch).await
+                let header = Header { wait_ms: header.wait_ms.min(FIRST_POLL_MS), ..header };
+                self.poll_watch(header, &*self.insert(object, watch)?).await
             }
 
             Request::Batch { writes, guards, options } => {
