@@ -156,7 +156,9 @@ public:
         if (!published) {
             // The caller never gets the lock, so it could not resign.
             const corering::deadline limit(milliseconds(1000));
-            (void)db_.try_erase(key_, guarded_by(won));
+            if (won.count() == 1) {
+                (void)db_.try_erase(key_, guarded_by(won));
+            }
             throw error(published.error());
         }
         return won;
@@ -235,37 +237,34 @@ public:
         : db_(database), session_(own), prefix_(name + "/party/"), parties_(parties) {}
 
     /// Waits until all participants have entered. Returns false on timeout. A participant that
-    /// times out just as the last one arrives may have been counted.
+    /// times out just as the last one arrives may have been counted. Throws if the session ends.
     bool enter(std::optional<milliseconds> wait = std::nullopt) {
         const auto until = deadline(wait);
         if (mirror_) {
             withdraw();
         }
-        mirror seen(db_, prefix_, false);
         // A repeated call writes the same key, because the first may have written it.
-        if (own_.empty()) {
-            earlier_.clear();
-            for (const auto &one : seen.entries()) {
-                if (one.second == has_left) {
-                    earlier_.insert(one.first);
-                }
-            }
-            own_ = prefix_ + random_name();
+        if (name_.empty()) {
+            name_ = random_name();
         }
-        db_.put(own_, "", ephemeral(session_));
-        while (seen.entries().count(own_) == 0 || arrived(seen) < parties_) {
-            if (!seen.next(left(wait, until))) {
+        mirror seen(db_, prefix_, false);
+        for (std::optional<time> recheck_at;;) {
+            const bool is_missing = seen.entries().count(prefix_ + name_) == 0;
+            if (!recheck_at || (is_missing && std::chrono::steady_clock::now() >= *recheck_at)) {
+                db_.put(prefix_ + name_, "", ephemeral(session_));
+                recheck_at = deadline(recheck);
+            }
+            round_ = is_missing ? std::string() : find_round(seen);
+            if (!round_.empty()) {
+                break;
+            }
+            if (!seen.next(std::min(left(wait, until).value_or(recheck), recheck)) && wait &&
+                std::chrono::steady_clock::now() >= until) {
                 withdraw();
                 return false;
             }
         }
-        round_.clear();
-        for (const auto &one : seen.entries()) {
-            if (earlier_.count(one.first) == 0) {
-                round_.insert(one.first);
-            }
-        }
-        is_leaving_ = false;
+        has_left_ = false;
         mirror_.emplace(std::move(seen));
         return true;
     }
@@ -276,12 +275,12 @@ public:
             throw error(failure{CORERING_ERROR_INVALID_ARGUMENT, "leave() requires a successful enter()"});
         }
         const auto until = deadline(wait);
-        if (!is_leaving_) {
-            auto written = db_.try_put(own_, has_left, ephemeral(session_));
+        if (!has_left_) {
+            auto written = db_.try_put(prefix_ + name_, round_, ephemeral(session_));
             if (!written && written.error().code != CORERING_ERROR_NO_SESSION) {
                 throw error(written.error());
             }
-            is_leaving_ = true;
+            has_left_ = true;
         }
         while (has_participants()) {
             if (!mirror_->next(left(wait, until))) {
@@ -293,11 +292,13 @@ public:
     }
 
 private:
+    // A participant's key is empty until it leaves. It then lists the participants of its round, and
+    // stays until all of them have left. So one that has missed changes still learns that it may pass.
+
     using time = std::chrono::steady_clock::time_point;
 
-    /// A participant's key is empty until it leaves, and stays until all have left. So one that has
-    /// missed changes still finds the others.
-    static constexpr const char *has_left = "left";
+    /// How long the own key may be missing before it is written again.
+    static constexpr milliseconds recheck{1000};
 
     static std::string random_name() {
         std::random_device source;
@@ -317,21 +318,27 @@ private:
         return std::chrono::duration_cast<milliseconds>(until - std::chrono::steady_clock::now());
     }
     void withdraw() {
-        db_.erase(own_);
-        own_.clear();
+        db_.erase(prefix_ + name_);
+        name_.clear();
         mirror_.reset();
     }
-    std::size_t arrived(const mirror &seen) const {
-        std::size_t count = seen.entries().size();
-        for (const std::string &one : earlier_) {
-            count -= seen.entries().count(one);
+    /// The participants with which this one may pass, separated by spaces, or none.
+    std::string find_round(const mirror &seen) const {
+        std::string present;
+        std::size_t count = 0;
+        for (const auto &one : seen.entries()) {
+            if (one.second.find(name_) != std::string::npos) {
+                return one.second;
+            }
+            if (one.second.empty()) {
+                present += (count++ == 0 ? "" : " ") + one.first.substr(prefix_.size());
+            }
         }
-        return count;
+        return count >= parties_ ? present : std::string();
     }
     bool has_participants() const {
-        for (const std::string &one : round_) {
-            const auto found = mirror_->entries().find(one);
-            if (found != mirror_->entries().end() && found->second.empty()) {
+        for (const auto &one : mirror_->entries()) {
+            if (one.second.empty() && round_.find(one.first.substr(prefix_.size())) != std::string::npos) {
                 return true;
             }
         }
@@ -342,10 +349,9 @@ private:
     session &session_;
     std::string prefix_;
     std::size_t parties_;
-    std::string own_;
-    bool is_leaving_ = false;
-    /// The keys of the previous round, and of this one.
-    std::set<std::string> earlier_, round_;
+    std::string name_;
+    std::string round_;
+    bool has_left_ = false;
     std::optional<mirror> mirror_;
 };
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import signal
 import subprocess
@@ -262,6 +263,39 @@ def test_an_interrupted_campaign_leaves_no_leader(db: corering.Database, monkeyp
         with pytest.raises(KeyboardInterrupt):
             election.campaign(b"one")
         assert election.leader() is None and not db.locks()
+        election.campaign(b"one")
+        interrupt_once(monkeypatch, corering.Database, "put")
+        with pytest.raises(KeyboardInterrupt):
+            election.campaign(b"one")
+        assert election.leader() == b"one" and len(db.locks()) == 1
+
+
+def test_a_double_barrier_outlasts_the_death_of_a_participant(db: corering.Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    with db.session() as session, db.session() as dying:
+        absent, other, dead, late = (recipes.DoubleBarrier(db, own, "b", 3) for own in (session, session, dying, session))
+        interrupt_once(monkeypatch, corering.Database, "put")
+        with pytest.raises(KeyboardInterrupt):
+            absent.enter()
+        entering = in_thread(functools.partial(dead.enter, 60))
+        assert other.enter(60)
+        entering.join()
+        dying.close()
+        assert not other.leave(0.05) and not late.enter(0.2)
+        assert absent.enter(60) and absent.leave(60) and other.leave(60)
+
+
+def test_a_wait_at_a_double_barrier_ends_with_its_session(db: corering.Database) -> None:
+    def end_session() -> None:
+        next(filter(None, recipes._states(db, b"b/", 60, recursive=True)))
+        db.kill_session(session.id)
+
+    session = db.session()
+    ending = in_thread(end_session)
+    with pytest.raises(corering.NoSessionError):
+        recipes.DoubleBarrier(db, session, "b", 2).enter(60)
+    ending.join()
+    with contextlib.suppress(corering.NoSessionError):
+        session.close()
 
 
 MEMBER = """

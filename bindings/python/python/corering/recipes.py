@@ -9,6 +9,7 @@ change.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import time
 from collections.abc import Iterator
@@ -133,6 +134,7 @@ class Election:
         self._db, self._session = db, session
         self._name = lock_name(name)
         self._key = self._name + b"/leader"
+        self._published_token = 0
 
     def campaign(self, who: bytes, timeout: Optional[float] = None) -> Lock:
         """Waits to become the leader, and publishes `who` as its identity. Release the lock to
@@ -146,10 +148,12 @@ class Election:
         except BaseException:
             # The caller never gets the lock, so it could not resign.
             with contextlib.suppress(Error), deadline(1):
-                self._db.delete(self._key, guard=lock)
+                if lock.token != self._published_token:
+                    self._db.delete(self._key, guard=lock)
             with contextlib.suppress(Error):
                 lock.release()
             raise
+        self._published_token = lock.token
         return lock
 
     def resign(self, lock: Lock) -> None:
@@ -220,40 +224,46 @@ class DoubleBarrier:
     that dies counts as having left. After an exception, repeat the call.
     """
 
-    # A participant's key is empty until it leaves, and stays until all have left. So one that has
-    # missed changes still finds the others.
-    _LEFT = b"left"
+    # A participant's key is empty until it leaves. It then lists the participants of its round, and
+    # stays until all of them have left. So one that has missed changes still learns that it may pass.
+
+    #: Seconds for which the own key may be missing before it is written again.
+    _RECHECK = 1.0
 
     def __init__(self, db: Database, session: Session, name: Union[str, BytesLike], parties: int) -> None:
         self._db, self._session, self._parties = db, session, parties
         self._prefix = lock_name(name) + b"/party/"
         self._mirror: Optional[Mirror] = None
-        self._own_key = b""
+        self._name = b""
+        self._round: list[bytes] = []
         self._has_left = False
-        #: The keys of the previous round, and of this one.
-        self._earlier: set[bytes] = set()
-        self._round: set[bytes] = set()
 
     def enter(self, timeout: Optional[float] = None) -> bool:
         """Waits until all participants have entered. Returns false on timeout. A participant that
-        times out just as the last one arrives may have been counted.
+        times out just as the last one arrives may have been counted. Raises `NoSessionError` if the
+        session ends.
         """
-        end = None if timeout is None else time.monotonic() + timeout
+        end = math.inf if timeout is None else time.monotonic() + timeout
         if self._mirror is not None:
             self._withdraw()
+        # A repeated call writes the same key, because the first may have written it.
+        self._name = self._name or os.urandom(10).hex().encode()
+        own_key, recheck_at = self._prefix + self._name, -math.inf
         with contextlib.ExitStack() as unless_entered:
             mirror = unless_entered.enter_context(Mirror(self._db, self._prefix, recursive=False))
-            # A repeated call writes the same key, because the first may have written it.
-            if not self._own_key:
-                self._earlier = {key for key, state in mirror.entries.items() if state == self._LEFT}
-                self._own_key = self._prefix + os.urandom(10).hex().encode()
-            self._db.put(self._own_key, b"", session=self._session)
-            while self._own_key not in mirror.entries or self._arrived(mirror) < self._parties:
-                left = None if end is None else end - time.monotonic()
-                if (left is not None and left <= 0) or not mirror.next(left):
+            while True:
+                is_missing = own_key not in mirror.entries
+                if recheck_at == -math.inf or (is_missing and time.monotonic() >= recheck_at):
+                    self._db.put(own_key, b"", session=self._session)
+                    recheck_at = time.monotonic() + self._RECHECK
+                self._round, self._has_left = [] if is_missing else self._find_round(mirror), False
+                if self._round:
+                    break
+                left = end - time.monotonic()
+                if left <= 0:
                     self._withdraw()
                     return False
-            self._round, self._has_left = mirror.entries.keys() - self._earlier, False
+                mirror.next(min(left, self._RECHECK))
             unless_entered.pop_all()
         self._mirror = mirror
         return True
@@ -267,20 +277,25 @@ class DoubleBarrier:
         end = None if timeout is None else time.monotonic() + timeout
         if not self._has_left:
             with contextlib.suppress(NoSessionError):
-                self._db.put(self._own_key, self._LEFT, session=self._session)
+                self._db.put(self._prefix + self._name, b" ".join(self._round), session=self._session)
             self._has_left = True
-        while any(self._mirror.entries.get(key) == b"" for key in self._round):
+        while any(self._mirror.entries.get(self._prefix + name) == b"" for name in self._round):
             if not self._mirror.next(None if end is None else max(end - time.monotonic(), 0)):
                 return False
         self._withdraw()
         return True
 
-    def _arrived(self, mirror: Mirror) -> int:
-        return len(mirror.entries) - len(self._earlier & mirror.entries.keys())
+    def _find_round(self, mirror: Mirror) -> list[bytes]:
+        """The participants with which this one may pass, or none."""
+        for listed in mirror.entries.values():
+            if self._name in listed:
+                return listed.split()
+        present = [key[len(self._prefix) :] for key, listed in mirror.entries.items() if not listed]
+        return present if len(present) >= self._parties else []
 
     def _withdraw(self) -> None:
-        self._db.delete(self._own_key)
-        mirror, self._mirror, self._own_key = self._mirror, None, b""
+        self._db.delete(self._prefix + self._name)
+        mirror, self._mirror, self._name = self._mirror, None, b""
         if mirror is not None:
             mirror.close()
 
