@@ -100,6 +100,7 @@ fn assess(
         node if !is_up(node) => Some(format!("node {node} is silent")),
         node if view.replica(node, id).is_none() => Some(format!("node {node} runs no replica")),
         node if group.members.unready.contains(&node) => Some(format!("the replica on node {node} is not ready")),
+        node if broken.contains(&(node, node)) => Some(format!("node {node} accepts no connections")),
         // A quorum has at most one end of a broken link.
         node => broken.iter().find_map(|(one, other)| {
             let peer = *one.min(other);

@@ -99,6 +99,7 @@ pub struct Groups {
     slot_map: ArcSwap<SlotMap>,
     pub(crate) hosted: Mutex<BTreeMap<GroupId, Hosted>>,
     pub(crate) balancer: Mutex<Balancer>,
+    cannot_connect: Mutex<Vec<NodeId>>,
     pub(crate) backups: Mutex<BackupStats>,
     pub(crate) calls: PendingCalls,
     pub(crate) streams: Streams,
@@ -132,6 +133,7 @@ impl Groups {
             view: Mutex::default(),
             slot_map: ArcSwap::default(),
             balancer: Mutex::default(),
+            cannot_connect: Mutex::default(),
             backups: Mutex::default(),
             streams: Streams::default(),
             changed: Event::default(),
@@ -326,12 +328,20 @@ impl Groups {
         }
     }
 
+    /// Names the running nodes that cannot open a connection to this one, or just this one if none can.
+    /// They count as unheard, although their reports may still arrive over older connections.
+    pub fn note_cannot_connect(&self, nodes: Vec<NodeId>) {
+        *self.cannot_connect.lock() = nodes;
+    }
+
     fn own_obstacles(&self, members: &[Member]) -> Obstacles {
         let leaders = self.replicas().into_iter().filter_map(|replica| replica.leader());
         let refusals = leaders.filter_map(|leader| leader.client.slots().zip(leader.split_refusal.lock().clone()));
         let split_refusals = refusals.collect();
+        let failing = self.cannot_connect.lock().clone();
         let view = self.view.lock();
-        let unheard = members.iter().map(|member| member.node).filter(|node| !self.is_reporting(&view, *node));
+        let is_unheard = |node: &NodeId| !self.is_reporting(&view, *node) || failing.contains(node);
+        let unheard = members.iter().map(|member| member.node).filter(is_unheard);
         Obstacles { split_refusals, unheard: unheard.collect() }
     }
 

@@ -1,5 +1,5 @@
 //! Broken links between running nodes, learned from their health checks. With several groups, the
-//! balancer learns them from the nodes' reports instead.
+//! balancer learns them from the nodes' reports, except for those that refuse only new connections.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -52,15 +52,23 @@ pub fn between(voters: &BTreeMap<NodeId, PeerLinks>, now: Instant) -> Vec<(NodeI
     links
 }
 
+/// The peers that cannot connect to this node, or just this node if none can. `peers` are those that it reaches.
+pub fn cannot_connect(own: NodeId, peers: &BTreeMap<NodeId, PeerLinks>, now: Instant) -> Vec<NodeId> {
+    let failing = peers.iter().filter(|(_, links)| links.missed.lasting(now).any(|node| node == own));
+    let failing = Vec::from_iter(failing.map(|(peer, _)| *peer));
+    if !failing.is_empty() && failing.len() == peers.len() { vec![own] } else { failing }
+}
+
 /// If the leader is at a broken link: the peers that are at none, and so could serve the clients of
 /// all nodes. `peers` are those that the leader reaches.
 pub fn better_leaders(leader: NodeId, peers: &BTreeMap<NodeId, PeerLinks>, now: Instant) -> Vec<NodeId> {
     let cut_off = Vec::from_iter(peers.values().flat_map(|links| links.reached.lasting(now)));
-    if cut_off.is_empty() && peers.values().all(|links| links.missed.lasting(now).all(|node| node != leader)) {
+    let failing = cannot_connect(leader, peers, now);
+    if cut_off.is_empty() && failing.is_empty() {
         return Vec::new();
     }
     let is_at_none = |(peer, links): &(&NodeId, &PeerLinks)| {
-        links.missed.0.is_empty()
+        links.missed.0.keys().all(|node| *node == leader && failing == [leader])
             && cut_off.iter().all(|node| links.reached.0.contains_key(node))
             && peers.values().all(|other| !other.missed.0.contains_key(peer))
     };
@@ -91,6 +99,18 @@ mod tests {
     }
 
     #[test]
+    fn a_node_blames_itself_only_if_no_peer_can_connect_to_it() {
+        let (start, [own, one, two]) = (Instant::now(), [0, 1, 2].map(NodeId));
+        let mut peers = BTreeMap::from([one, two].map(|node| (node, PeerLinks::default())));
+        for (reporter, missed, blamed) in [(one, two, vec![]), (one, own, vec![one]), (two, own, vec![own])] {
+            peers.get_mut(&reporter).unwrap().update(&[missed], &[], start);
+            assert_eq!(cannot_connect(own, &peers, start + BROKEN_AFTER / 2), []);
+            assert_eq!(cannot_connect(own, &peers, start + BROKEN_AFTER), blamed);
+        }
+        assert_eq!(cannot_connect(own, &BTreeMap::new(), start + BROKEN_AFTER), []);
+    }
+
+    #[test]
     fn a_leader_at_a_broken_link_makes_way_only_for_a_node_at_none() {
         let (start, [leader, one, two]) = (Instant::now(), [0, 1, 2].map(NodeId));
         for (case, unreachable_here, reports, better) in [
@@ -99,6 +119,7 @@ mod tests {
             ("between the others", vec![], vec![(one, vec![two]), (two, vec![one])], vec![]),
             ("from the leader", vec![one], vec![(two, vec![])], vec![two]),
             ("to the leader", vec![], vec![(one, vec![leader]), (two, vec![])], vec![two]),
+            ("a closed port", vec![], vec![(one, vec![leader]), (two, vec![leader])], vec![one, two]),
             ("to all", vec![], vec![(one, vec![leader, two]), (two, vec![])], vec![]),
         ] {
             let mut peers = BTreeMap::<NodeId, PeerLinks>::new();

@@ -41,11 +41,7 @@ pub fn best_successor(status: &RaftStatus, failover: Duration) -> Option<&Member
 /// A voter that the clients of all nodes can reach, if this node leads the only group and some cannot reach it.
 pub(super) fn successor_at_broken_link(node: &Node, status: &RaftStatus) -> Option<ReplicaId> {
     let own = members::own_member(status).filter(|own| status.leader == Some(own.id) && !node.groups.is_grown())?;
-    let peers = node.peers.others().into_iter().filter_map(|(number, info)| {
-        let peer = node.peers.peer(&info.key);
-        peer.unreachable.is_none().then_some((number?, peer.links))
-    });
-    let better = broken_links::better_leaders(own.node, &peers.collect(), Instant::now());
+    let better = broken_links::better_leaders(own.node, &node.reached_peers(), Instant::now());
     let is_ready = |member: &Member| node.groups.root.unready(status).iter().all(|(id, _)| *id != member.id);
     let mut able = candidates(status, node.failover).filter(|member| better.contains(&member.node));
     able.find(|member| !is_drained(member) && is_ready(member)).map(|member| member.id)

@@ -6,6 +6,7 @@
 //! Leaves to `server/`: the leader's engine, from [`ControlEvent::BecameLeader`] until it reports
 //! the engine [closed](Node::notify_engine_closed).
 
+use std::collections::BTreeMap;
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
@@ -320,6 +321,12 @@ impl Node {
             Err(error) => tracing::warn!(%error, "snapshot transfer failed; the joining node will retry"),
         }
         result.map(drop)
+    }
+
+    pub(crate) fn reached_peers(&self) -> BTreeMap<NodeId, super::broken_links::PeerLinks> {
+        let peers = self.peers.others().into_iter().map(|(number, info)| (number, self.peers.peer(&info.key)));
+        let reached = peers.filter(|(_, peer)| peer.unreachable.is_none());
+        reached.filter_map(|(number, peer)| Some((number?, peer.links))).collect()
     }
 
     /// Those between other voters that respond.

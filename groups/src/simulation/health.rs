@@ -133,3 +133,22 @@ fn leaders_leave_both_ends_of_a_broken_link_and_return_after_its_repair() {
     };
     for_each_seed(0..1, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), run));
 }
+
+#[test]
+fn a_node_that_accepts_no_connections_leads_nothing_until_it_does_again() {
+    let run = |cluster: &Rc<Cluster>| {
+        cluster.split_into(4);
+        cluster.settle();
+        let node = cluster.root_leader().unwrap();
+        let closed = node.own_node().unwrap();
+        let leads_data = || cluster.leaders().iter().any(|(node, _)| *node == closed);
+        assert!(leads_data());
+        node.note_cannot_connect(vec![closed]);
+        cluster.run_for(60 * FAILOVER);
+        assert!(!leads_data() && cluster.root_leader().unwrap().own_node() != Some(closed));
+        assert_eq!(spare_voters(cluster), 0);
+        node.note_cannot_connect(Vec::new());
+        cluster.wait_until("it leads again", leads_data);
+    };
+    for_each_seed(0..1, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), run));
+}

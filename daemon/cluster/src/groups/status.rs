@@ -64,7 +64,10 @@ pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups) {
     report.warnings.extend(shortage.into_iter().chain(unequal_settings(&view, groups.policy(&view))));
     report.warnings.extend(groups.full_nodes(&view).into_iter().map(describe_full));
     report.warnings.extend(groups.refused_splits(&view).into_iter().map(str::to_owned));
-    let describe_link = |(node, other)| format!("node {node} does not hear node {other}, although both are running");
+    let describe_link = |(node, other)| match node == other {
+        true => format!("no other node can connect to node {node}, although it is running"),
+        false => format!("node {node} does not hear node {other}, although both are running"),
+    };
     report.warnings.extend(groups.broken_links().into_iter().map(describe_link));
     report.warnings.extend(zone_warning(&groups.layout(&view)));
     report.unready.extend(view.nodes.keys().filter(|node| view.has_unready_voter(**node)).map(|node| node.0));
