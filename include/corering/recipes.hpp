@@ -230,7 +230,8 @@ private:
 };
 
 /// A double barrier: `parties` participants enter together and leave together. A participant that
-/// dies counts as having left. After an exception, repeat the call.
+/// dies counts as having left. After an exception, repeat the call. A new participant also counts
+/// those that are inside; from its second round on, it counts only those that wait.
 class double_barrier {
 public:
     double_barrier(db &database, session &own, const std::string &name, std::size_t parties)
@@ -264,7 +265,8 @@ public:
                 return false;
             }
         }
-        has_left_ = false;
+        db_.put(prefix_ + name_, inside_mark + round_, ephemeral(session_));
+        has_left_ = is_new_ = false;
         mirror_.emplace(std::move(seen));
         return true;
     }
@@ -276,7 +278,7 @@ public:
         }
         const auto until = deadline(wait);
         if (!has_left_) {
-            auto written = db_.try_put(prefix_ + name_, round_, ephemeral(session_));
+            auto written = db_.try_put(prefix_ + name_, left_mark + round_, ephemeral(session_));
             if (!written && written.error().code != CORERING_ERROR_NO_SESSION) {
                 throw error(written.error());
             }
@@ -292,8 +294,9 @@ public:
     }
 
 private:
-    // A participant's key is empty until it leaves. It then lists the participants of its round, and
-    // stays until all of them have left. So one that has missed changes still learns that it may pass.
+    // A participant's key is empty while it waits. It then has a mark and the participants of its round,
+    // and stays until all of them have left. So one that has missed changes still learns that it may pass.
+    static constexpr char inside_mark = '+', left_mark = '-';
 
     using time = std::chrono::steady_clock::time_point;
 
@@ -328,9 +331,9 @@ private:
         std::size_t count = 0;
         for (const auto &one : seen.entries()) {
             if (one.second.find(name_) != std::string::npos) {
-                return one.second;
+                return one.second.substr(1);
             }
-            if (one.second.empty()) {
+            if (one.second.empty() || (is_new_ && one.second[0] == inside_mark)) {
                 present += (count++ == 0 ? "" : " ") + one.first.substr(prefix_.size());
             }
         }
@@ -338,7 +341,7 @@ private:
     }
     bool has_participants() const {
         for (const auto &one : mirror_->entries()) {
-            if (one.second.empty() && round_.find(one.first.substr(prefix_.size())) != std::string::npos) {
+            if (one.second[0] != left_mark && round_.find(one.first.substr(prefix_.size())) != std::string::npos) {
                 return true;
             }
         }
@@ -352,6 +355,7 @@ private:
     std::string name_;
     std::string round_;
     bool has_left_ = false;
+    bool is_new_ = true;
     std::optional<mirror> mirror_;
 };
 

@@ -284,6 +284,21 @@ def test_a_double_barrier_outlasts_the_death_of_a_participant(db: corering.Datab
         assert absent.enter(60) and absent.leave(60) and other.leave(60)
 
 
+def test_a_double_barrier_gets_back_in_step_after_a_restart(db: corering.Database) -> None:
+    with db.session() as session, db.session() as dying:
+        one, dead, restarted = (recipes.DoubleBarrier(db, own, "b", 2) for own in (session, dying, session))
+        entering = in_thread(functools.partial(dead.enter, 60))
+        assert one.enter(60)
+        entering.join()
+        dying.close()
+        assert restarted.enter(60) and one.leave(60)
+        assert not one.enter(0.2), "a participant that is inside was counted for the next round"
+        assert restarted.leave(60)
+        entering = in_thread(functools.partial(restarted.enter, 60))
+        assert one.enter(60)
+        entering.join()
+
+
 def test_a_wait_at_a_double_barrier_ends_with_its_session(db: corering.Database) -> None:
     def end_session() -> None:
         next(filter(None, recipes._states(db, b"b/", 60, recursive=True)))

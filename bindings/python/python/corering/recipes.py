@@ -221,11 +221,13 @@ class Barrier:
 
 class DoubleBarrier:
     """A double barrier: `parties` participants enter together and leave together. A participant
-    that dies counts as having left. After an exception, repeat the call.
+    that dies counts as having left. After an exception, repeat the call. A new participant also counts
+    those that are inside; from its second round on, it counts only those that wait.
     """
 
-    # A participant's key is empty until it leaves. It then lists the participants of its round, and
-    # stays until all of them have left. So one that has missed changes still learns that it may pass.
+    # A participant's key is empty while it waits. It then has a mark and the participants of its round,
+    # and stays until all of them have left. So one that has missed changes still learns that it may pass.
+    _INSIDE, _LEFT = b"+", b"-"
 
     #: Seconds for which the own key may be missing before it is written again.
     _RECHECK = 1.0
@@ -237,6 +239,7 @@ class DoubleBarrier:
         self._name = b""
         self._round: list[bytes] = []
         self._has_left = False
+        self._is_new = True
 
     def enter(self, timeout: Optional[float] = None) -> bool:
         """Waits until all participants have entered. Returns false on timeout. A participant that
@@ -264,8 +267,9 @@ class DoubleBarrier:
                     self._withdraw()
                     return False
                 mirror.next(min(left, self._RECHECK))
+            self._mark(self._INSIDE)
             unless_entered.pop_all()
-        self._mirror = mirror
+        self._mirror, self._is_new = mirror, False
         return True
 
     def leave(self, timeout: Optional[float] = None) -> bool:
@@ -277,20 +281,24 @@ class DoubleBarrier:
         end = None if timeout is None else time.monotonic() + timeout
         if not self._has_left:
             with contextlib.suppress(NoSessionError):
-                self._db.put(self._prefix + self._name, b" ".join(self._round), session=self._session)
+                self._mark(self._LEFT)
             self._has_left = True
-        while any(self._mirror.entries.get(self._prefix + name) == b"" for name in self._round):
+        while any(self._mirror.entries.get(self._prefix + name, self._LEFT)[:1] != self._LEFT for name in self._round):
             if not self._mirror.next(None if end is None else max(end - time.monotonic(), 0)):
                 return False
         self._withdraw()
         return True
 
+    def _mark(self, mark: bytes) -> None:
+        self._db.put(self._prefix + self._name, mark + b" ".join(self._round), session=self._session)
+
     def _find_round(self, mirror: Mirror) -> list[bytes]:
         """The participants with which this one may pass, or none."""
         for listed in mirror.entries.values():
             if self._name in listed:
-                return listed.split()
-        present = [key[len(self._prefix) :] for key, listed in mirror.entries.items() if not listed]
+                return listed[1:].split()
+        counted = (b"", self._INSIDE) if self._is_new else (b"",)
+        present = [key[len(self._prefix) :] for key, listed in mirror.entries.items() if listed[:1] in counted]
         return present if len(present) >= self._parties else []
 
     def _withdraw(self) -> None:
