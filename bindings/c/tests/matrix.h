@@ -159,7 +159,11 @@ CALL(lock_downgrade) { HOLD_FIRST; return corering_lock_downgrade(AT(0), AT(1), 
 CALL(lock_info)
 {
     corering_session made;
-    if (corering_session_open(AT(0), NULL, &made) == CORERING_OK) {
+    corering_session_options lasting;
+    (void)corering_session_options_init(&lasting, sizeof lasting);
+    /* An earlier call's session may hold the lock, and must not expire between the next two calls. */
+    lasting.ttl_ms = 3600000;
+    if (corering_session_open(AT(0), &lasting, &made) == CORERING_OK) {
         (void)corering_lock_acquire(AT(0), &made, AT(1), LEN(0), NULL, NULL);
     }
     return corering_lock_info(AT(0), AT(1), LEN(0), AT(2), LEN(1), AT(3));
