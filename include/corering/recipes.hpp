@@ -24,11 +24,11 @@ namespace corering {
 class mirror {
 public:
     mirror(const db &database, std::string prefix) : mirror(database, std::move(prefix), true) {}
+    mirror(const db &&, std::string) = delete;
     mirror(const db &database, std::string prefix, bool recursive)
         : db_(database), prefix_(std::move(prefix)), recursive_(recursive) {
         begin();
     }
-    mirror(const db &&, std::string) = delete;
     mirror(const db &&, std::string, bool) = delete;
 
     const std::map<std::string, std::string> &entries() const noexcept { return entries_; }
