@@ -165,6 +165,10 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
         let report: serde_json::Value = tool(0, &["backup", "--json"], &[&cluster.dir(0), &backup]).parse().unwrap();
         report["bytes_there"].as_u64() > Some(2_000_000)
     });
+    for dir in [backup.clone(), backup.join("root"), backup.join("08192")] {
+        let refusal = corering_engine::Engine::open(&dir, corering_engine::Options::default()).err();
+        assert!(refusal.is_some_and(|error| error.to_string().contains("is a backup, not a database")), "{dir:?}");
+    }
     check_interrupted_backups(&backup, &restored);
     tool(0, &["restore"], &[&backup, &restored]);
     expect(&mut Server::start_in(&restored, &[]).client(), "DBSIZE => 22\nMGET a b => 2 2");

@@ -257,6 +257,17 @@ pub(crate) fn is_cluster_backup(names: &[String]) -> bool {
             && names.iter().all(|name| name != BACKUP_ROOT_FILE && name != SUPERBLOCK_FILE)
 }
 
+/// Whether a directory holds the files that a backup of several groups writes, or those of one of its
+/// groups. Unlike [`is_cluster_backup`], it does not go by the names of directories alone.
+pub(super) fn has_group_backups(fs: &Arc<dyn Fs>) -> Result<bool> {
+    let is_of_backup = |name: &String| {
+        is_complete_marker(name)
+            || BackupId::of_file(BACKUP_ROOT_FILE, name).is_some()
+            || is_group_dir(name) && fs.exists(&Path::new(name).join(UNFINISHED)).unwrap_or(false)
+    };
+    Ok(list(fs, "")?.iter().any(is_of_backup))
+}
+
 pub(crate) struct GroupBackup {
     pub dir: PathBuf,
     pub slots: SlotRange,

@@ -300,9 +300,9 @@ pub fn remove_restore_marker(fs: &Arc<dyn Fs>) -> Result<()> {
 pub fn check_openable(fs: &Arc<dyn Fs>, has_superblock: bool) -> Result<()> {
     let exists =
         |name: &str| fs.exists(Path::new(name)).map_err(|error| Error::io("look for", fs.root().join(name), error));
-    if !has_superblock && exists(BACKUP_ROOT_FILE)? {
+    if !has_superblock && (exists(BACKUP_ROOT_FILE)? || super::groups::has_group_backups(fs)?) {
         let what = "this is a backup, not a database; use `corering restore` to create a database from it in another directory";
-        return Err(Error::Incompatible { path: fs.root().join(BACKUP_ROOT_FILE), what: what.to_owned() });
+        return Err(Error::Incompatible { path: fs.root(), what: what.to_owned() });
     }
     if !exists(RESTORING_FILE)? {
         return Ok(());
