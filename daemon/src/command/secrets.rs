@@ -19,6 +19,14 @@ pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize
             |position: &usize| marks.iter().any(|(word, distance)| is_at(position.saturating_sub(*distance), word));
         (1..request.len()).filter(is_secret).collect()
     };
+    // A wrapped command may be one that the wrapper refuses.
+    let in_command_at = |start: usize| {
+        let wrapped = request.skip(start);
+        match table::find_for_request(wrapped) {
+            Some(inner) => secret_positions(inner, wrapped).into_iter().map(|position| start + position).collect(),
+            None => after(&[("session", 2)]),
+        }
+    };
     match entry.full_name.as_str() {
         "auth" => (1..request.len()).collect(),
         "acl|setuser" => (2..request.len()).collect(),
@@ -26,16 +34,11 @@ pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize
         "migrate" => after(&[("auth", 1), ("auth2", 1), ("auth2", 2)]),
         "config|set" => after(&config::SECRET_SETTINGS.map(|name| (name, 1))),
         name if name.starts_with("session.") => vec![2],
-        // Its command may be one that cannot be guarded.
         "guard" => {
             let is_guard = |start: &usize| request.arg(*start).eq_ignore_ascii_case(b"guard");
-            let Some(start) = (0..request.len()).step_by(3).find(|start| !is_guard(start)) else { return Vec::new() };
-            let wrapped = request.skip(start);
-            match table::find_for_request(wrapped) {
-                Some(inner) => secret_positions(inner, wrapped).into_iter().map(|position| start + position).collect(),
-                None => after(&[("session", 2)]),
-            }
+            (0..request.len()).step_by(3).find(|start| !is_guard(start)).map_or_else(Vec::new, in_command_at)
         }
+        "tx.call" if request.len() > 2 => in_command_at(2),
         name if entry.command.group == CommandGroup::Lock || name.starts_with("key.") => after(&[("session", 2)]),
         _ => Vec::new(),
     }
@@ -68,6 +71,9 @@ mod tests {
         assert_eq!(hidden("GUARD a 1 MIGRATE host 1 key 0 10 AUTH pw"), [10]);
         assert_eq!(hidden("GUARD a 1 KEY.SEQ prefix value SESSION 00ff secret"), [8]);
         assert!(hidden("GUARD a 1 GUARD").is_empty());
+        assert_eq!(hidden("TX.CALL 1 KEY.PUT key value SESSION 00ff secret"), [7]);
+        assert_eq!(hidden("TX.CALL 1 GUARD a 1 AUTH pw"), [6]);
+        assert!(hidden("TX.CALL 1").is_empty());
         assert!(hidden("GET auth").is_empty());
     }
 }
