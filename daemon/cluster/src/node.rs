@@ -6,8 +6,7 @@
 //! Leaves to `server/`: the leader's engine, from [`ControlEvent::BecameLeader`] until it reports
 //! the engine [closed](Node::notify_engine_closed).
 
-use std::collections::BTreeMap;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -167,6 +167,12 @@ impl PeerDirectory {
         *self.own_info.lock() = Some(info);
     }
 
+    /// The cluster address that the member list has for this node, if it has moved since.
+    pub(super) fn former_address(&self) -> Option<String> {
+        let listed = self.find_listed(&self.tls.fingerprint)?.1.cluster_address;
+        (self.own_info.lock().as_ref()?.cluster_address != listed).then_some(listed)
+    }
+
     /// Records the addresses that a node reported for itself.
     pub fn record_address(&self, info: NodeInfo) {
         let (key, listed) = (info.key, self.find_listed(&info.key).map(|(_, listed)| listed.cluster_address));

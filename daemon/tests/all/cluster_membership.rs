@@ -135,6 +135,18 @@ fn nodes_that_take_each_others_addresses_find_each_other() {
 }
 
 #[test]
+fn two_nodes_find_each_other_without_the_third_if_one_takes_the_others_address() {
+    // The other takes the first one's address, or an unused one.
+    for next in [1, NODES] {
+        let mut cluster = Cluster::new(&["--failover", "1500"]);
+        cluster.nodes.iter_mut().for_each(|node| *node = None);
+        (cluster.ports[1], cluster.ports[2]) = (cluster.ports[2], cluster.ports[next]);
+        (1..NODES).for_each(|node| cluster.start(node, &[]));
+        crate::cluster_operations::await_write(&cluster, 1);
+    }
+}
+
+#[test]
 fn a_node_that_has_joined_under_a_wrong_address_can_correct_it() {
     let mut cluster = first_node(&[], &[], |_| ());
     let _wrong = TcpListener::bind(("127.0.0.2", cluster.ports[1].1)).unwrap();

@@ -13,7 +13,7 @@ fn try_call(cluster: &Cluster, at: usize, request: &[&str]) -> Option<Value> {
     Client::try_connect(cluster.port(at)).ok()?.try_call(request).ok()
 }
 
-fn await_write(cluster: &Cluster, at: usize) {
+pub fn await_write(cluster: &Cluster, at: usize) {
     until("a write is acknowledged", || {
         try_call(cluster, at, &["SET", "k", "v"]) == Some(Value::Simple(b"OK".to_vec()))
     });
