@@ -630,3 +630,21 @@ def test_a_mirror_reads_again_after_an_outage_beyond_the_timeout(server: Server)
         server.start()
         server.command("SET", "k", "v")
         assert mirror.next(30) and mirror.entries == {b"k": b"v"}
+
+
+def test_transact_retries_if_a_split_ends_it_inside_savepoints(tmp_path: Path) -> None:
+    keys, attempts = [b"k%d" % number for number in range(32)], []
+
+    def work(tx: corering.Transaction) -> None:
+        attempts.append(None)
+        for key in keys:
+            tx.put(key, b"first")
+        with contextlib.suppress(KeyError), tx.savepoint(), tx.savepoint():
+            for group in [0, 4096] if len(attempts) == 1 else []:
+                tool("cluster", "split", group, "--url", f"redis://{node.address}")
+            raise KeyError
+        tx.put(b"last", b"")
+
+    with grown(tmp_path / "db") as node, corering.connect(node.url) as db:
+        db.transact(work, timeout=120)
+        assert (len(attempts) > 1, len(db)) == (True, len(keys) + 1)

@@ -26,7 +26,7 @@ struct OpenSpan {
     is_snapshot: bool,
     /// Until a transaction has ended.
     registration: RefCell<Option<Registration>>,
-    /// Why it has ended between two calls.
+    /// Why it has ended, if no call has reported that to the program.
     unreported: Cell<Option<Error>>,
 }
 
@@ -203,6 +203,8 @@ impl Session {
                 self.await_locks(header, open, async |span| Ok(span.try_turn().await?.then_some(()))).await?,
             );
         }
+        // A program calls these while it handles another error, and may drop theirs.
+        let undoes = matches!(op, TxOp::RollbackTo { .. } | TxOp::Release { .. });
         let run = async |span: &mut Span| match op {
             TxOp::GetForUpdate { .. } | TxOp::WaitTurn => unreachable!("these have returned"),
             TxOp::Write { write } => encoded(span.write(vec![write]).await?),
@@ -218,6 +220,10 @@ impl Session {
             TxOp::Commit => open.finish(span, None, header).await,
             TxOp::Prepare { name } => open.finish(span, Some(name), header).await,
         };
-        open.with(run).await
+        let result = open.with(run).await;
+        if undoes && open.registration.borrow().is_none() {
+            open.unreported.set(result.as_ref().err().cloned());
+        }
+        result
     }
 }
