@@ -10,6 +10,8 @@ import datetime
 import inspect
 import itertools
 import json
+import subprocess
+import sys
 import threading
 from pathlib import Path
 from typing import Any, Callable
@@ -124,6 +126,21 @@ def test_memoize_keys_depend_only_on_types_and_values(db: corering.Database) -> 
     with pytest.raises(TypeError, match="name="):
         db.cache(1).memoize()(closure)
     assert db.cache(1).memoize()(plain)(1) == 2
+    with pytest.warns(RuntimeWarning, match="every dict; pass name="):
+        db.cache(1).memoize()({}.get)
+
+
+def test_memoize_tells_the_functions_of_two_scripts_apart(tmp_path: Path) -> None:
+    def run(*arguments: str) -> str:
+        return subprocess.check_output([sys.executable, *arguments], cwd=tmp_path, text=True, timeout=120).strip()
+
+    for name in "first", "second":
+        (tmp_path / f"{name}.py").write_text(
+            "import corering, os\n"
+            "def load():\n    return os.urandom(8).hex()\n"
+            "with corering.open('db', shards=1) as db:\n    print(db.cache(1).memoize()(load)())\n"
+        )
+    assert run("first.py") == run("-m", "first") == run("-c", "import first") != run("second.py")
 
 
 def test_a_read_only_database_returns_the_loaded_value(tmp_path: Path) -> None:

@@ -14,10 +14,12 @@ import functools
 import hashlib
 import inspect
 import pathlib
+import sys
 import uuid
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Callable, Optional, Protocol, TypeVar, Union, cast
 
+from .warning import warn
 from .working import finished
 
 T = TypeVar("T")
@@ -109,6 +111,19 @@ def _has_unique_name(function: Callable[..., object]) -> bool:
     return name != "<lambda>" and not inspect.ismethod(function) and set(captured) <= {name, "__class__"}
 
 
+def _default_name(function: Callable[..., object]) -> str:
+    """Every script is `__main__`, so its functions get the name under which it would be imported."""
+    module = function.__module__
+    if module in ("__main__", "__mp_main__"):
+        script = sys.modules.get(module)
+        spec, file = getattr(script, "__spec__", None), getattr(script, "__file__", None)
+        module = spec.name if spec else pathlib.PurePath(file).stem if file else module
+    owner = getattr(function, "__self__", None)
+    if inspect.isbuiltin(function) and owner is not None and not inspect.ismodule(owner) and not inspect.isclass(owner):
+        warn(f"{function!r} shares its cached results with that method of every {type(owner).__name__}; pass name= to memoize")
+    return f"{module}.{function.__qualname__}"
+
+
 @dataclasses.dataclass
 class Memoizer:
     """Decorates a function, and gives it `invalidate(*args)`, `cache_clear()` and `cache_key(*args)`."""
@@ -123,7 +138,7 @@ class Memoizer:
     def __call__(self, function: Callable[P, T]) -> Memoized[P, T]:
         if self.name is None and not _has_unique_name(function):
             raise TypeError(f"{function!r} has no unique name; pass name= to memoize")
-        name = f"{function.__module__}.{function.__qualname__}" if self.name is None else self.name
+        name = _default_name(function) if self.name is None else self.name
         prefix, signature = f"memoize:{name}\0".encode(), inspect.signature(function)
         call = cast(Callable[..., Any], function)
 
