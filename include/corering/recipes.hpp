@@ -230,8 +230,9 @@ private:
 };
 
 /// A double barrier: `parties` participants enter together and leave together. A participant that
-/// dies counts as having left. After an exception, repeat the call. A new participant also counts
-/// those that are inside; from its second round on, it counts only those that wait.
+/// dies counts as present until its session ends, and then as having left; so restart one only after
+/// its session's ttl. After an exception, repeat the call. A new participant also counts those that
+/// are inside; from its second round on, it counts only those that wait.
 class double_barrier {
 public:
     double_barrier(db &database, session &own, const std::string &name, std::size_t parties)

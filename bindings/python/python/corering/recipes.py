@@ -221,8 +221,9 @@ class Barrier:
 
 class DoubleBarrier:
     """A double barrier: `parties` participants enter together and leave together. A participant
-    that dies counts as having left. After an exception, repeat the call. A new participant also counts
-    those that are inside; from its second round on, it counts only those that wait.
+    that dies counts as present until its session ends, and then as having left; so restart one only after
+    its session's ttl. After an exception, repeat the call. A new participant also counts those that are
+    inside; from its second round on, it counts only those that wait.
     """
 
     # A participant's key is empty while it waits. It then has a mark and the participants of its round,
