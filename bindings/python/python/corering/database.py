@@ -98,7 +98,7 @@ def _after_fork() -> None:
     check_interrupts_in_this_thread()
     for db in list(_remote_databases.values()):
         # A thread of the parent may have held this lock, which the sessions' finalizers take.
-        db._home.keep_alive_thread.changed = threading.Condition()
+        db._home.keep_alive_thread.renew_lock()
         db._home.reset()
         db._session_pool.reset()
 

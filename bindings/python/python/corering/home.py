@@ -17,6 +17,7 @@ from typing import Any, Callable, Optional
 from ._native import ffi, lib
 from .deadlines import cleans_up
 from .errors import Error, check
+from .greenlets import is_cooperative
 from .keeping import KeepAliveThread
 from .messages import Messages
 from .operations import Result, result
@@ -26,11 +27,6 @@ _FAST_WAIT_MS = 5
 
 #: The `user_data` of every submission.
 _TAG = 0
-
-
-def _is_poll_cooperative() -> bool:
-    """Whether gevent has replaced the function `select.poll` with its class."""
-    return isinstance(getattr(select, "poll", None), type)
 
 
 class Home:
@@ -57,7 +53,7 @@ class Home:
         """Whether a wait must not block in the library: the main thread runs the signal handlers,
         and under gevent any thread runs other greenlets.
         """
-        return threading.current_thread() is threading.main_thread() or _is_poll_cooperative()
+        return threading.current_thread() is threading.main_thread() or is_cooperative()
 
     def wait(self, submit: Callable[[Any], int], timeout_ms: Optional[int] = None) -> Optional[Result]:
         """Submits one operation with `submit(queue)` and waits for its completion. Returns None on
@@ -69,6 +65,14 @@ class Home:
         if not queue.wait(timeout_ms):
             return None
         return self._take_result(queue)
+
+    def complete(self, submit: Callable[[Any], int]) -> Result:
+        """Like `wait`, without a timeout. Raises the operation's error."""
+        done = self.wait(submit)
+        assert done is not None, "the wait has no timeout"
+        if done.error is not None:
+            raise done.error
+        return done
 
     def wait_for_lock(self, submit: Callable[[Any], int], grant: Any) -> None:
         """Like `wait`, for a corering_grant. If a signal handler raises, the wait is cancelled.
@@ -126,7 +130,7 @@ class _Queue:
         check(lib.corering_queue_reap(self.raw, self.result, 1, self.count))
         if not self.count[0]:
             # Even a short wait would stop the other greenlets.
-            fast_ms = 0 if _is_poll_cooperative() else _FAST_WAIT_MS
+            fast_ms = 0 if is_cooperative() else _FAST_WAIT_MS
             self._wait_in_library(fast_ms if timeout_ms is None else min(fast_ms, timeout_ms))
         end = None if timeout_ms is None else time.monotonic() + timeout_ms / 1000
         while not self.count[0]:

@@ -1,12 +1,13 @@
 """The keep-alive thread of a database, which renews its sessions and their locks.
 
 Guards: the thread runs only while there are sessions, does not keep their owners from being
-garbage-collected, and never waits for the disk.
+garbage-collected, and never waits for the disk. It is a real thread under gevent too.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import threading
 import time
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Optional
 
 from ._native import ffi, lib
 from .errors import Error, error, last_error
+from .greenlets import start_daemon_thread, unpatched
 
 if TYPE_CHECKING:
     from .holding import Hold
@@ -27,24 +29,29 @@ class KeepAliveThread:
 
     def __init__(self, db: Any) -> None:
         self.db = db
-        # Reentrant, since the garbage collector may run while it is held and call `KeepAlive.stop`.
-        self.changed = threading.Condition(threading.RLock())
+        self.renew_lock()
+        #: Released to wake the thread.
+        self._asleep = unpatched("_thread", "allocate_lock")()
         self._keep_alives: set[KeepAlive] = set()
         #: Keys of the sessions that are to be ended.
         self._retired: list[Any] = []
         self._wake_at = math.inf
         self._running = False
 
+    def renew_lock(self) -> None:
+        # Reentrant, since the garbage collector may run while it is held and call `KeepAlive.stop`.
+        self.lock = unpatched("_thread", "RLock")()
+
     def add(self, keeper: KeepAlive, due: float) -> None:
-        with self.changed:
+        with self.lock:
             if not self._running:
-                threading.Thread(target=self._run, name="corering-session", daemon=True).start()
+                start_daemon_thread(self._run, "corering-session")
                 self._running = True
             self._keep_alives.add(keeper)
             self.wake(due)
 
     def remove(self, keeper: KeepAlive, ends_session: bool = False) -> None:
-        with self.changed:
+        with self.lock:
             if keeper in self._keep_alives:
                 self._keep_alives.discard(keeper)
                 if ends_session:
@@ -54,16 +61,17 @@ class KeepAliveThread:
 
     def wake(self, due: float) -> None:
         """Schedules a pass no later than `due`."""
-        with self.changed:
+        with self.lock:
             if due < self._wake_at:
                 self._wake_at = due
-                self.changed.notify()
+                with contextlib.suppress(RuntimeError):
+                    self._asleep.release()
 
     def _run(self) -> None:
         while True:
-            with self.changed:
-                while (left := self._wake_at - time.monotonic()) > 0 and (self._keep_alives or self._retired):
-                    self.changed.wait(min(left, threading.TIMEOUT_MAX))
+            while (left := self._wake_at - time.monotonic()) > 0 and (self._keep_alives or self._retired):
+                self._asleep.acquire(timeout=min(left, threading.TIMEOUT_MAX))
+            with self.lock:
                 self._wake_at = math.inf
                 keep_alives = self._keep_alives.copy()
                 retired, self._retired = self._retired, []
@@ -74,7 +82,7 @@ class KeepAliveThread:
                 # Ending a session waits for the disk. If no thread can start, as during interpreter
                 # exit, the sessions expire instead.
                 with contextlib.suppress(RuntimeError):
-                    threading.Thread(target=self._end, args=(retired,), name="corering-session-end", daemon=True).start()
+                    start_daemon_thread(functools.partial(self._end, retired), "corering-session-end")
             self.wake(min((keeper.renew_due() for keeper in keep_alives), default=math.inf))
 
     def _end(self, keys: list[Any]) -> None:
@@ -103,13 +111,13 @@ class KeepAlive:
         self._thread.remove(self, ends_session)
 
     def hold(self, hold: Hold, ttl: float) -> None:
-        with self._thread.changed:
+        with self._thread.lock:
             self._held[hold] = due = time.monotonic() + ttl / 3
             if self._is_active:
                 self._thread.wake(due)
 
     def untrack(self, hold: Hold) -> None:
-        with self._thread.changed:
+        with self._thread.lock:
             self._held.pop(hold, None)
 
     def renew_due(self) -> float:
@@ -126,7 +134,7 @@ class KeepAlive:
                 self.stop()
                 return math.inf
             self._due = now + self._ttl / 3
-        with self._thread.changed:
+        with self._thread.lock:
             due = [(hold, hold.token) for hold, at in self._held.items() if now >= at - (hold.ttl or 0.0) / 6]
             for hold, _ in due:
                 self._held[hold] = now + (hold.ttl or 0.0) / 3
@@ -139,7 +147,7 @@ class KeepAlive:
         status = lib.corering_lock_renew(self._thread.db, self.key, hold.name, len(hold.name), token, ffi.NULL)
         if _is_permanent_error(status):
             lost = last_error(status)
-            with self._thread.changed:
+            with self._thread.lock:
                 # The lock is lost, unless it was released meanwhile or an upgrade changed its
                 # token.
                 if hold in self._held and hold.token == token and not hold.upgrading:

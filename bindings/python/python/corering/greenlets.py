@@ -1,0 +1,29 @@
+"""What differs in a program that gevent has patched."""
+
+from __future__ import annotations
+
+import importlib
+import select
+import sys
+import threading
+from typing import Any, Callable
+
+
+def is_cooperative() -> bool:
+    """Whether gevent has replaced the function `select.poll` with its class."""
+    return isinstance(getattr(select, "poll", None), type)
+
+
+def unpatched(module: str, name: str) -> Any:
+    """An item of the standard library as it is without gevent."""
+    monkey = sys.modules.get("gevent.monkey")
+    return getattr(importlib.import_module(module), name) if monkey is None else monkey.get_original(module, name)
+
+
+def start_daemon_thread(run: Callable[[], None], name: str) -> None:
+    """Starts a thread of the operating system, which runs even while no greenlet yields."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_module_patched("threading"):
+        unpatched("_thread", "start_new_thread")(run, ())
+    else:
+        threading.Thread(target=run, name=name, daemon=True).start()
