@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from .backends import grown
-
 #: A program of its own, because gevent patches the whole interpreter.
 PROGRAM = """
 from gevent import monkey
@@ -64,30 +62,6 @@ with corering.open(sys.argv[1], shards=2, shared=sys.argv[2] == "True") as db, d
 """
 
 
-BATCH = """
-from gevent import monkey
-monkey.patch_all()
-import sys, threading, time, corering, gevent
-
-locked = threading.Event()
-
-def hold():
-    with db.transaction(timeout=20) as tx:
-        tx.get_for_update(b"k0")
-        locked.set()
-        time.sleep(0.05)
-        tx.put(b"k0", b"1")
-
-def write():
-    locked.wait()
-    with db.batch() as batch:
-        counts = [batch.incr(b"k%d" % number) for number in range(12)]
-    assert [count.result for count in counts] == [2] + [1] * 11 and batch.version
-
-with corering.connect(sys.argv[1]) as db:
-    gevent.joinall([gevent.spawn(hold), gevent.spawn(write)], raise_error=True)
-"""
-
 KEEP_ALIVE = """
 from gevent import monkey
 monkey.patch_all()
@@ -107,11 +81,6 @@ def run(program: str, *arguments: object) -> None:
 @pytest.mark.parametrize("shared", [False, True])
 def test_a_wait_lets_other_greenlets_run(tmp_path: Path, shared: bool) -> None:
     run(PROGRAM, tmp_path, shared)
-
-
-def test_a_batch_over_groups_lets_the_holder_of_a_key_lock_run(tmp_path: Path) -> None:
-    with grown(tmp_path / "db") as node:
-        run(BATCH, node.url)
 
 
 def test_a_session_outlasts_a_call_that_does_not_yield(tmp_path: Path) -> None:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Literal, Optional
 
 from ._native import ffi, lib
 from .errors import Error, OutcomeUnknownError, check
-from .greenlets import is_cooperative
 from .locks import Session
 from .settings import (
     Buffer,
@@ -169,23 +168,14 @@ class Batch(Updates):
         return self._batch if self._uncommitted is None else self._uncommitted
 
     def _commit(self, writes: Writes, *, is_flush: bool = False) -> int:
+        version, results = ffi.new("uint64_t *"), ffi.new("corering_value *")
         options = write_options(None, None, self._durability, 0, self._guard)
         self._warn_if_repeated(writes)
         with self._committing(is_flush):
-            version, results = self._submit(writes, options)
-        resolve(writes.updates, results)
-        self.version = version
-        return version
-
-    def _submit(self, writes: Writes, options: Any) -> tuple[int, Optional[bytes]]:
-        """Returns the commit's version and the results of its updates."""
-        if is_cooperative() and self._owner is not None and self._owner._remote:
-            # A batch over groups waits for key locks, which another greenlet may hold.
-            done = self._owner._home.complete(lambda queue: int(lib.corering_queue_submit_batch(queue, writes.raw, options, 0)))
-            return done.version, done.value
-        version, results = ffi.new("uint64_t *"), ffi.new("corering_value *")
-        self._check(lib.corering_batch_commit_results(writes.raw, options, version, results))
-        return int(version[0]), take_results(results)
+            self._check(lib.corering_batch_commit_results(writes.raw, options, version, results))
+        resolve(writes.updates, take_results(results))
+        self.version = int(version[0])
+        return self.version
 
     def _warn_if_repeated(self, writes: Writes) -> None:
         if len(writes.updates) > len(self._pending().updates):
