@@ -19,14 +19,6 @@ pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize
             |position: &usize| marks.iter().any(|(word, distance)| is_at(position.saturating_sub(*distance), word));
         (1..request.len()).filter(is_secret).collect()
     };
-    // A wrapped command may be one that the wrapper refuses.
-    let in_command_at = |start: usize| {
-        let wrapped = request.skip(start);
-        match table::find_for_request(wrapped) {
-            Some(inner) => secret_positions(inner, wrapped).into_iter().map(|position| start + position).collect(),
-            None => after(&[("session", 2)]),
-        }
-    };
     match entry.full_name.as_str() {
         "auth" => (1..request.len()).collect(),
         "acl|setuser" => (2..request.len()).collect(),
@@ -34,14 +26,31 @@ pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize
         "migrate" => after(&[("auth", 1), ("auth2", 1), ("auth2", 2)]),
         "config|set" => after(&config::SECRET_SETTINGS.map(|name| (name, 1))),
         name if name.starts_with("session.") => vec![2],
-        "guard" => {
-            let is_guard = |start: &usize| request.arg(*start).eq_ignore_ascii_case(b"guard");
-            (0..request.len()).step_by(3).find(|start| !is_guard(start)).map_or_else(Vec::new, in_command_at)
+        // The wrapped command may be one that they refuse.
+        "guard" | "tx.call" => {
+            let Some(start) = innermost_command(request) else { return Vec::new() };
+            let wrapped = request.skip(start);
+            match table::find_for_request(wrapped) {
+                Some(inner) => secret_positions(inner, wrapped).into_iter().map(|position| start + position).collect(),
+                None => after(&[("session", 2)]),
+            }
         }
-        "tx.call" if request.len() > 2 => in_command_at(2),
         name if entry.command.group == CommandGroup::Lock || name.starts_with("key.") => after(&[("session", 2)]),
         _ => Vec::new(),
     }
+}
+
+/// Returns the position after all wrappers. It uses a loop, because the client chooses their number.
+fn innermost_command(request: Request<'_>) -> Option<usize> {
+    let mut start = 0;
+    while start < request.len() {
+        match request.arg(start) {
+            name if name.eq_ignore_ascii_case(b"guard") => start += 3,
+            name if name.eq_ignore_ascii_case(b"tx.call") => start += 2,
+            _ => return Some(start),
+        }
+    }
+    None
 }
 
 #[cfg(test)]
@@ -73,6 +82,7 @@ mod tests {
         assert!(hidden("GUARD a 1 GUARD").is_empty());
         assert_eq!(hidden("TX.CALL 1 KEY.PUT key value SESSION 00ff secret"), [7]);
         assert_eq!(hidden("TX.CALL 1 GUARD a 1 AUTH pw"), [6]);
+        assert_eq!(hidden(&format!("{}AUTH pw", "TX.CALL 1 GUARD a 1 ".repeat(50_000))), [250_001]);
         assert!(hidden("TX.CALL 1").is_empty());
         assert!(hidden("GET auth").is_empty());
     }
