@@ -66,14 +66,6 @@ class Home:
             return None
         return self._take_result(queue)
 
-    def complete(self, submit: Callable[[Any], int]) -> Result:
-        """Like `wait`, without a timeout. Raises the operation's error."""
-        done = self.wait(submit)
-        assert done is not None, "the wait has no timeout"
-        if done.error is not None:
-            raise done.error
-        return done
-
     def wait_for_lock(self, submit: Callable[[Any], int], grant: Any) -> None:
         """Like `wait`, for a corering_grant. If a signal handler raises, the wait is cancelled.
         `grant` then has a token if the lock was granted first, and the caller must release it.

@@ -19,6 +19,7 @@ from .errors import ConflictError, Error, TransactionTooOldError, check
 from .home import Home
 from .keyspaces import encode_name
 from .locks import Session
+from .operations import Result
 from .ranges import Selection, range_options
 from .saga_types import Verdict, phase_number
 from .scanning import Scan, open_scan
@@ -379,17 +380,26 @@ class Transaction(TransactionBase):
             return self._get(lib.corering_tx_get_for_update, key, default, keyspace)
         key = as_bytes(key)
         options = read_options(self._db, keyspace)
-        # After a signal, the transaction may still get the lock, and then holds it until it ends.
-        found = self._home.complete(
+        found = self._wait(
             lambda queue: int(lib.corering_queue_get_for_update(queue, self._tx, key, len(key), options, 0))
         )
         return default if found.value is None else found.value
 
     def _wait_turn(self) -> None:
         if self._home.must_poll():
-            self._home.complete(lambda queue: int(lib.corering_queue_wait_turn(queue, self._tx, 0)))
+            self._wait(lambda queue: int(lib.corering_queue_wait_turn(queue, self._tx, 0)))
         else:
             check(lib.corering_tx_wait_turn(self._tx))
+
+    def _wait(self, submit: Callable[[Any], int]) -> Result:
+        """Waits for a key lock. If a signal interrupts the wait, the transaction may still get the
+        lock, and then holds it until it ends.
+        """
+        done = self._home.wait(submit)
+        assert done is not None, "the wait has no timeout"
+        if done.error is not None:
+            raise done.error
+        return done
 
     @overload
     def scan(self, prefix: Optional[BytesLike] = None, *, full: Literal[False] = False, **range_: Any) -> Scan: ...
