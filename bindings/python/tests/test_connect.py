@@ -633,7 +633,8 @@ def test_a_mirror_reads_again_after_an_outage_beyond_the_timeout(server: Server)
 
 
 def test_transact_retries_if_a_split_ends_it_inside_savepoints(tmp_path: Path) -> None:
-    keys, attempts = [b"k%d" % number for number in range(32)], []
+    keys = [b"k%d" % number for number in range(32)]
+    attempts: list[None] = []
 
     def work(tx: corering.Transaction) -> None:
         attempts.append(None)
