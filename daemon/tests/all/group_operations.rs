@@ -165,6 +165,14 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
         let report: serde_json::Value = tool(0, &["backup", "--json"], &[&cluster.dir(0), &backup]).parse().unwrap();
         report["bytes_there"].as_u64() > Some(2_000_000)
     });
+    let beside_own_files = tempfile::tempdir().unwrap();
+    ["image-2024-01", "complete-1-a"]
+        .iter()
+        .for_each(|it| std::fs::write(beside_own_files.path().join(it), "").unwrap());
+    corering_engine::Engine::open(beside_own_files.path(), corering_engine::Options::default())
+        .unwrap()
+        .close()
+        .unwrap();
     for dir in [backup.clone(), backup.join("root"), backup.join("08192")] {
         let refusal = corering_engine::Engine::open(&dir, corering_engine::Options::default()).err();
         assert!(refusal.is_some_and(|error| error.to_string().contains("is a backup, not a database")), "{dir:?}");

@@ -54,7 +54,8 @@ impl BackupId {
 
     pub fn of_file(kind: &str, name: &str) -> Option<BackupId> {
         let (time, cluster) = name.strip_prefix(kind)?.strip_prefix('-')?.split_once('-')?;
-        Some(BackupId { unix_ms: time.parse().ok()?, cluster: u64::from_str_radix(cluster, 16).ok()? })
+        let id = BackupId { unix_ms: time.parse().ok()?, cluster: u64::from_str_radix(cluster, 16).ok()? };
+        (id.file(kind) == Path::new(name)).then_some(id)
     }
 
     fn of_marker(name: &str) -> Option<BackupId> {
