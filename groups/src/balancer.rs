@@ -5,14 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use corering_engine::raft::{Member, RaftGroup as _, ReplicaId};
+use corering_engine::raft::RaftGroup as _;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::{SLOTS, SlotRange};
 
-use crate::canary::{Canary, planted};
 use crate::load::LoadMeter;
 use crate::placement::{Group, Layout, Move, Node, NodeState, groups_wanted};
-use crate::report::{Membership, Order, Policy};
+use crate::report::{Order, Policy};
 use crate::{GroupId, GroupView, Groups, View};
 
 /// No group splits while one of its nodes has this many replicas.
@@ -25,8 +24,6 @@ const SLOT_BYTES_MIN: f64 = 65_536.0;
 const ORDER_TIMEOUT: u64 = 20;
 /// In failover timeouts: the period over which the load is measured.
 const LOAD_PERIOD: u64 = 30;
-/// In failover timeouts: nodes notice a death or a return at different times, which is no broken link.
-const BROKEN_LINK_AFTER: u64 = 4;
 
 #[derive(Default)]
 pub(crate) struct Balancer {
@@ -37,8 +34,6 @@ pub(crate) struct Balancer {
     requested: Vec<SlotRange>,
     /// When a member of the root group was first seen.
     first_seen_ns: BTreeMap<NodeId, u64>,
-    /// Since when the first node has not heard the second, although some node does.
-    unheard_since_ns: BTreeMap<(NodeId, NodeId), u64>,
     load: LoadMeter,
 }
 
@@ -140,35 +135,6 @@ impl Groups {
         Ok(())
     }
 
-    /// At the root group's leader: the pairs of running nodes of which the first does not hear the second.
-    pub fn broken_links(&self) -> Vec<(NodeId, NodeId)> {
-        let is_lasting = |since_ns: u64| self.now_ns() >= since_ns + BROKEN_LINK_AFTER * self.failover_ns();
-        let balancer = self.balancer.lock();
-        balancer.unheard_since_ns.iter().filter(|(_, since_ns)| is_lasting(**since_ns)).map(|(link, _)| *link).collect()
-    }
-
-    fn note_unheard_nodes(&self, view: &View) {
-        let since_ns = &mut self.balancer.lock().unheard_since_ns;
-        let links = view.unheard_links();
-        *since_ns = links.map(|link| (link, since_ns.get(&link).copied().unwrap_or(self.now_ns()))).collect();
-    }
-
-    /// If the root group's leader is at a broken link: a voter that is at none. All nodes need its orders.
-    pub(crate) fn better_root_leader(&self) -> Option<ReplicaId> {
-        let broken = self.broken_links();
-        self.own_node().filter(|own| is_at(&broken, *own) && !planted(Canary::LeadAtBrokenLink))?;
-        let (status, view) = (self.root.raft.status(), self.view());
-        let unready = self.root.unready(&status);
-        let may_lead = |member: &&Member| {
-            member.is_voter
-                && !is_at(&broken, member.node)
-                && self.env.may_hold_data(member)
-                && self.is_reporting(&view, member.node)
-                && unready.iter().all(|(id, _)| *id != member.id)
-        };
-        status.members.iter().find(may_lead).map(|member| member.id)
-    }
-
     /// The next steps, after the orders in force. Repairs come first, then splits, moves and leaders.
     pub fn plan(&self, view: &View, in_force: &[Order]) -> Vec<Order> {
         self.plan_for(view, self.layout(view), in_force)
@@ -203,9 +169,7 @@ impl Groups {
         let is_urgent =
             leader.is_some_and(|(group, _)| layout.state(layout.groups[&group].leader) == NodeState::Leaving);
         // Every node must reach every leader, which matters more than their even distribution.
-        let broken = self.broken_links();
-        let leader = if is_urgent || broken.is_empty() { leader } else { reachable_leader(view, &layout, &broken) };
-        let is_urgent = is_urgent || !broken.is_empty();
+        let leader = leader.filter(|_| is_urgent || self.broken_links().is_empty());
         let leader = leader.map(|(group, to)| Order::Lead { group, to });
         for order in in_force {
             if let Order::Move(step) = order {
@@ -253,7 +217,6 @@ impl Groups {
     /// Drops the orders that are done or hopeless, and issues those that can start.
     pub(crate) fn balance(&self) {
         let (view, now_ns) = (self.view(), self.now_ns());
-        self.note_unheard_nodes(&view);
         let layout = self.layout(&view);
         let is_recent = |at_ns: u64| now_ns - at_ns < ORDER_TIMEOUT * self.failover_ns();
         let in_force = {
@@ -286,23 +249,6 @@ impl Groups {
             }
         }
     }
-}
-
-fn is_at(links: &[(NodeId, NodeId)], node: NodeId) -> bool {
-    links.iter().any(|(one, other)| node == *one || node == *other)
-}
-
-/// A group whose leader is at a broken link, and a voter that is at none.
-fn reachable_leader(view: &View, layout: &Layout, broken: &[(NodeId, NodeId)]) -> Option<(GroupId, NodeId)> {
-    let is_affected = |node: NodeId| is_at(broken, node);
-    view.groups.iter().filter(|(_, group)| group.leader.is_some_and(is_affected)).find_map(|(id, group)| {
-        let Membership { voters, unready, .. } = &group.members;
-        let may_lead = |node: &&NodeId| {
-            !is_affected(**node) && !unready.contains(node) && layout.state(**node) == NodeState::Active
-        };
-        let led = |node: &&NodeId| view.groups.values().filter(|group| group.leader == Some(**node)).count();
-        Some((*id, *voters.iter().filter(may_lead).min_by_key(led)?))
-    })
 }
 
 /// A group has one order at a time, so one that waits for a lost node would delay its repair.
@@ -374,6 +320,7 @@ mod tests {
 
     use super::*;
     use crate::placement::tests::three_nodes;
+    use crate::report::Membership;
 
     #[test]
     fn an_order_that_waits_for_a_lost_node_gives_way_to_the_repair() {

@@ -26,7 +26,7 @@ pub enum Canary {
     SkipValidation,
     /// Law 27: a capture counts although a prepared transaction was resolved since the groups were compared.
     CaptureChangedPrepared,
-    /// The root group's leader stays although it cannot reach a running node.
+    /// A leader stays although it cannot reach a running node.
     LeadAtBrokenLink,
     /// Law 27: the simulated client takes the snapshots of the groups while they serve.
     #[cfg(test)]

@@ -6,6 +6,7 @@ use corering_engine::raft::{Member, RaftGroup as _, RaftStatus, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
 
+use crate::links::Link;
 use crate::{GroupId, GroupView, Groups, LocalReplica, Unready, View};
 
 /// A replica resumes writes at three spare log segments, and reports do not deduct its next flush.
@@ -75,8 +76,6 @@ impl Groups {
         full.map(|(node, _)| *node).filter(|node| self.is_reporting(view, *node)).collect()
     }
 }
-
-type Link = (NodeId, NodeId);
 
 fn assess_all(view: &View, replicas: usize, is_up: &dyn Fn(NodeId) -> bool, broken: &[Link]) -> Vec<GroupHealth> {
     let mut all = Vec::from_iter(view.groups.values().map(|group| assess(view, group, replicas, is_up, broken)));

@@ -226,12 +226,17 @@ impl Groups {
             return std::future::pending().await;
         }
         loop {
+            let recent = leader.raft.status().commit_index;
             executor.sleep(self.until_tick()).await;
-            if let Some(successor) = self.better_root_leader() {
-                tracing::warn!("transferring the root group's leadership, because a link of this node is broken");
-                return Resignation::Transfer(Some(successor));
+            if let Some(resignation) = self.leave_broken_link(leader, recent) {
+                return resignation;
             }
         }
+    }
+
+    fn leave_broken_link(&self, leader: &Leader, recent: LogIndex) -> Option<Resignation> {
+        let is_caught_up = |member: &Member| self.is_caught_up(&leader.raft.status(), recent, member);
+        self.successor_at_broken_link(leader.group, is_caught_up).map(|it| Resignation::Transfer(Some(it)))
     }
 
     fn order_for(&self, group: GroupId) -> Option<Order> {
@@ -255,6 +260,9 @@ impl Groups {
                 || leader.is_backing_up()
             {
                 continue;
+            }
+            if let Some(resignation) = self.leave_broken_link(leader, recent) {
+                return resignation;
             }
             let (status, order) = (leader.raft.status(), self.order_for(leader.group));
             leader.is_split_blocked.fetch_and(matches!(order, Some(Order::Split(_))), Ordering::Relaxed);

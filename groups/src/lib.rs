@@ -22,6 +22,7 @@ mod hosting;
 mod key_claims;
 mod key_waits;
 mod leader;
+mod links;
 mod load;
 mod maintenance;
 mod members;

@@ -23,6 +23,7 @@ use crate::balancer::Balancer;
 use crate::calls::PendingCalls;
 use crate::frames::{Frame, Message};
 use crate::hosting::{self, Hosted};
+use crate::links::Links;
 use crate::report::{NodeReport, Obstacles, Order};
 use crate::stream::Streams;
 use crate::{GroupId, Leader, LocalReplica, SlotMap, View};
@@ -99,6 +100,7 @@ pub struct Groups {
     slot_map: ArcSwap<SlotMap>,
     pub(crate) hosted: Mutex<BTreeMap<GroupId, Hosted>>,
     pub(crate) balancer: Mutex<Balancer>,
+    pub(crate) links: Mutex<Links>,
     cannot_connect: Mutex<Vec<NodeId>>,
     pub(crate) backups: Mutex<BackupStats>,
     pub(crate) calls: PendingCalls,
@@ -133,6 +135,7 @@ impl Groups {
             view: Mutex::default(),
             slot_map: ArcSwap::default(),
             balancer: Mutex::default(),
+            links: Mutex::default(),
             cannot_connect: Mutex::default(),
             backups: Mutex::default(),
             streams: Streams::default(),
@@ -296,6 +299,7 @@ impl Groups {
             self.start_replicas();
             let members = self.root.raft.status().members;
             self.forget_absent_nodes(&members);
+            self.note_unheard_nodes();
             if self.root.leader().is_some() {
                 self.balance();
             } else {

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_engine::raft::RaftGroup as _;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::slot_of;
 use corering_simulator::{CrashKind, Link};
@@ -163,6 +164,32 @@ fn all_nodes_serve_beside_a_broken_link() {
         for_each_seed(0..2, |seed| run(seed, trouble));
     }
     finds(Bug::Own(Canary::LeadAtBrokenLink), "not served", 0..2, |seed| run(seed, Trouble::BrokenLink));
+}
+
+/// No voter of the root group reaches all nodes, and the orders of its leader miss one of them.
+#[test]
+fn the_others_serve_beside_a_node_that_is_cut_off_from_two_of_four() {
+    let run = |seed: u64| {
+        let scenario = |cluster: &Rc<Cluster>| {
+            cluster.split_into(2 * GROUPS);
+            cluster.holders.lock().extend([3, 4]);
+            cluster.settle();
+            let root = cluster.root_leader().unwrap().root.raft.status();
+            let mut voters = Vec::from_iter(root.members.iter().filter(|it| it.is_voter));
+            voters.sort_by_key(|it| (it.id == root.id) == seed.is_multiple_of(2));
+            let [node, one, other] = Vec::from_iter(voters.iter().map(|it| it.node))[..] else { panic!("{voters:?}") };
+            for (from, to) in [(node, one), (one, node), (node, other), (other, node)] {
+                cluster.world.partition(from, to);
+            }
+            let keys = Vec::from_iter(cluster.view().groups.values().map(|group| key_in(group.slots, "key", 0)));
+            let remains = Remains { healthy: cluster.node_ids().filter(|it| *it != node).collect(), cut: None };
+            expect_service(cluster, &remains, &keys, &format!("node {node} is cut off from {one} and {other}"));
+        };
+        // The rebuild of its replicas on other nodes would end the trouble too, but much later.
+        with_cluster(seed, 5, Link::RELIABLE, |config| config.rebuild_after = 1000 * FAILOVER, scenario);
+    };
+    for_each_seed(0..2, run);
+    finds(Bug::Own(Canary::LeadAtBrokenLink), "not served", 0..2, run);
 }
 
 #[test]
