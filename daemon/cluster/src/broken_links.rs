@@ -1,7 +1,7 @@
-//! Broken links between running nodes, learned from their health checks. With several groups, the
-//! balancer learns them from the nodes' reports, except for those that refuse only new connections.
+//! Broken links between running nodes, learned from their health checks. With several groups, each
+//! node learns them from the nodes' reports, except for those that refuse only new connections.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use corering_engine::runtime::peers::NodeId;
@@ -59,20 +59,21 @@ pub fn cannot_connect(own: NodeId, peers: &BTreeMap<NodeId, PeerLinks>, now: Ins
     if !failing.is_empty() && failing.len() == peers.len() { vec![own] } else { failing }
 }
 
-/// If the leader is at a broken link: the peers that are at none, and so could serve the clients of
-/// all nodes. `peers` are those that the leader reaches.
+/// The peers that have fewer broken links than the leader, and so could serve the clients of more nodes.
+/// The best comes first. `peers` are those that the leader reaches.
 pub fn better_leaders(leader: NodeId, peers: &BTreeMap<NodeId, PeerLinks>, now: Instant) -> Vec<NodeId> {
-    let cut_off = Vec::from_iter(peers.values().flat_map(|links| links.reached.lasting(now)));
+    let cut_off = BTreeSet::from_iter(peers.values().flat_map(|links| links.reached.lasting(now)));
     let failing = cannot_connect(leader, peers, now);
-    if cut_off.is_empty() && failing.is_empty() {
-        return Vec::new();
-    }
-    let is_at_none = |(peer, links): &(&NodeId, &PeerLinks)| {
-        links.missed.0.keys().all(|node| *node == leader && failing == [leader])
-            && cut_off.iter().all(|node| links.reached.0.contains_key(node))
-            && peers.values().all(|other| !other.missed.0.contains_key(peer))
+    let is_closed = failing == [leader];
+    let own_count = cut_off.len() + if is_closed { peers.len() } else { failing.len() };
+    let count = |(peer, links): (&NodeId, &PeerLinks)| {
+        let mut ends = BTreeSet::from_iter(links.missed.0.keys().filter(|node| **node != leader || !is_closed));
+        ends.extend(cut_off.iter().filter(|node| !links.reached.0.contains_key(node)));
+        ends.extend(peers.iter().filter(|(_, other)| other.missed.0.contains_key(peer)).map(|(node, _)| node));
+        (ends.len(), *peer)
     };
-    peers.iter().filter(is_at_none).map(|(peer, _)| *peer).collect()
+    let better = BTreeSet::from_iter(peers.iter().map(count).filter(|(count, _)| *count < own_count));
+    better.into_iter().map(|(_, peer)| peer).collect()
 }
 
 #[cfg(test)]
@@ -111,8 +112,8 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_at_a_broken_link_makes_way_only_for_a_node_at_none() {
-        let (start, [leader, one, two]) = (Instant::now(), [0, 1, 2].map(NodeId));
+    fn a_leader_at_a_broken_link_makes_way_only_for_a_node_at_fewer() {
+        let (start, [leader, one, two, three, four]) = (Instant::now(), [0, 1, 2, 3, 4].map(NodeId));
         for (case, unreachable_here, reports, better) in [
             ("whole", vec![], vec![(one, vec![]), (two, vec![])], vec![]),
             ("a stopped node", vec![one], vec![(two, vec![one])], vec![]),
@@ -121,6 +122,8 @@ mod tests {
             ("to the leader", vec![], vec![(one, vec![leader]), (two, vec![])], vec![two]),
             ("a closed port", vec![], vec![(one, vec![leader]), (two, vec![leader])], vec![one, two]),
             ("to all", vec![], vec![(one, vec![leader, two]), (two, vec![])], vec![]),
+            ("at every node", vec![three, four], vec![(one, vec![three]), (two, vec![four])], vec![one, two]),
+            ("the fewest first", vec![three, four], vec![(one, vec![three]), (two, vec![])], vec![two, one]),
         ] {
             let mut peers = BTreeMap::<NodeId, PeerLinks>::new();
             for (peer, unreachable_there) in reports {

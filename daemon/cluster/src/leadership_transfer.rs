@@ -38,12 +38,12 @@ pub fn best_successor(status: &RaftStatus, failover: Duration) -> Option<&Member
     })
 }
 
-/// A voter that the clients of all nodes can reach, if this node leads the only group and some cannot reach it.
+/// A voter that the clients of more nodes can reach, if this node leads the only group.
 pub(super) fn successor_at_broken_link(node: &Node, status: &RaftStatus) -> Option<ReplicaId> {
     let own = members::own_member(status).filter(|own| status.leader == Some(own.id) && !node.groups.is_grown())?;
     let better = broken_links::better_leaders(own.node, &node.reached_peers(), Instant::now());
     let is_ready = |member: &Member| node.groups.root.unready(status).iter().all(|(id, _)| *id != member.id);
-    let mut able = candidates(status, node.failover).filter(|member| better.contains(&member.node));
+    let mut able = better.iter().filter_map(|peer| candidates(status, node.failover).find(|it| it.node == *peer));
     able.find(|member| !is_drained(member) && is_ready(member)).map(|member| member.id)
 }
 
@@ -56,6 +56,9 @@ pub fn start_by_name(node: &Arc<Node>, name: &str) -> Result<(), String> {
     }
     if is_drained(successor) {
         return Err(format!("node {} is drained: run `corering cluster resume` first", successor.node));
+    }
+    if node.groups.root.monitor.damaged(&status).contains(&successor.id) {
+        return Err(format!("node {} cannot become the leader: it has a damaged table", successor.node));
     }
     if candidates(&status, node.failover).all(|other| other.id != successor.id) {
         return Err(format!("node {} cannot become the leader: it is not a voter or does not respond", successor.node));
