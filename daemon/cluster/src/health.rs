@@ -132,12 +132,6 @@ pub(super) fn check(node: &Node, other: &NodeInfo) {
         // The nodes may have swapped their addresses.
         check_seed(node, &other.cluster_address);
     }
-    if result.is_err()
-        && let Some(former) = node.peers.former_address()
-    {
-        // The other node may have taken it.
-        check_seed(node, &former);
-    }
     node.peers.update_peer(&other.key, |peer| peer.unreachable = result.err().map(|error| describe_failure(&error)));
     if needs_probe(node, &other.key) {
         let term = node.root_group.status().term;

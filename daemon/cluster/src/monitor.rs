@@ -71,7 +71,7 @@ struct ClusterMonitor {
     node: Arc<Node>,
     /// The address in the setting `join`.
     seed: Option<String>,
-    /// The latest check of each node. The key `None` is for the seed.
+    /// The latest check of each node. The key `None` is for the seeds.
     checks: HashMap<Option<Fingerprint>, (Instant, JoinHandle<()>)>,
     problems: BTreeMap<(NodeId, ProblemKind), Instant>,
     last_warning: Option<Instant>,
@@ -138,12 +138,18 @@ impl ClusterMonitor {
     fn start_checks(&mut self, status: &RaftStatus) {
         let others = self.node.peers.others();
         self.checks.retain(|key, _| key.is_none_or(|key| others.iter().any(|(_, other)| other.key == key)));
+        let misses_any = others.iter().any(|(_, other)| self.node.peers.peer(&other.key).unreachable.is_some());
         for (_, other) in others {
             let interval = if health::needs_probe(&self.node, &other.key) { TICK } else { CHECK_INTERVAL };
             self.start_check(Some(other.key), interval, move |node| health::check(node, &other));
         }
-        if let Some(seed) = self.seed.clone().filter(|_| status.leader.is_none()) {
-            self.start_check(None, CHECK_INTERVAL, move |node| health::check_seed(node, &seed));
+        // A missing node may have taken this one's former address.
+        let former = self.node.peers.former_address().filter(|_| misses_any);
+        let seeds = Vec::from_iter(former.into_iter().chain(self.seed.clone().filter(|_| status.leader.is_none())));
+        if !seeds.is_empty() {
+            self.start_check(None, CHECK_INTERVAL, move |node| {
+                seeds.iter().for_each(|it| health::check_seed(node, it))
+            });
         }
     }
 
