@@ -216,10 +216,15 @@ fn transfer_leadership(matches: &ArgMatches) -> Result<(), Failure> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     while Instant::now() < deadline {
         std::thread::sleep(RETRY_DELAY);
-        let now = status().filter(is_from_leader).and_then(|status| leader(&status).map(text));
-        if let Some(number) = now.filter(|number| *number != before) {
-            return exit::print(format_args!("node {number} is now the leader{scope}\n"));
+        let Some(now) = status().filter(is_from_leader) else { continue };
+        let Some(number) = leader(&now).map(text).filter(|number| *number != before) else { continue };
+        let is_named = |node: &&Value| ["node", "address"].iter().any(|key| text(field(node, key)) == name);
+        if items(&now, "nodes").iter().find(is_named).is_some_and(|node| text(field(node, "node")) != number) {
+            return Err(Failure::usage(format!(
+                "node {number} has taken over, not node {name}; see `corering cluster`"
+            )));
         }
+        return exit::print(format_args!("node {number} is now the leader{scope}\n"));
     }
     Err(Failure::usage(format!("node {name} has not taken over within {RETRY_TIMEOUT:?}; see `corering cluster`")))
 }
