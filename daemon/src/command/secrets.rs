@@ -25,9 +25,11 @@ pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize
         "hello" => after(&[("auth", 1), ("auth", 2)]),
         "migrate" => after(&[("auth", 1), ("auth2", 1), ("auth2", 2)]),
         "config|set" => after(&config::SECRET_SETTINGS.map(|name| (name, 1))),
+        // Redis's tools send these in subcommands that are refused here.
+        "sentinel" => after(&[("auth-pass", 1), ("sentinel-pass", 1)]),
         name if name.starts_with("session.") => vec![2],
         // The wrapped command may be one that they refuse.
-        "guard" | "tx.call" => {
+        name if wrapper_len(name).is_some() => {
             let Some(start) = innermost_command(request) else { return Vec::new() };
             let wrapped = request.skip(start);
             match table::find_for_request(wrapped) {
@@ -40,14 +42,22 @@ pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize
     }
 }
 
+/// For a command whose last arguments are another command: the number of words before that.
+fn wrapper_len(full_name: &str) -> Option<usize> {
+    match full_name {
+        "guard" | "acl|dryrun" => Some(3),
+        "tx.call" | "command|getkeys" | "command|getkeysandflags" => Some(2),
+        _ => None,
+    }
+}
+
 /// Returns the position after all wrappers. It uses a loop, because the client chooses their number.
 fn innermost_command(request: Request<'_>) -> Option<usize> {
     let mut start = 0;
     while start < request.len() {
-        match request.arg(start) {
-            name if name.eq_ignore_ascii_case(b"guard") => start += 3,
-            name if name.eq_ignore_ascii_case(b"tx.call") => start += 2,
-            _ => return Some(start),
+        match table::find_for_request(request.skip(start)).and_then(|entry| wrapper_len(&entry.full_name)) {
+            Some(len) => start += len,
+            None => return Some(start),
         }
     }
     None
@@ -61,7 +71,8 @@ mod tests {
 
     fn hidden(line: &str) -> Vec<usize> {
         let owned = OwnedRequest::from_args(&line.split(' ').map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>());
-        secret_positions(table::find_for_request(owned.request()).unwrap(), owned.request())
+        let entry = table::find_for_request(owned.request()).or(table::find(owned.request().arg(0)));
+        secret_positions(entry.unwrap(), owned.request())
     }
 
     #[test]
@@ -83,6 +94,10 @@ mod tests {
         assert_eq!(hidden("TX.CALL 1 KEY.PUT key value SESSION 00ff secret"), [7]);
         assert_eq!(hidden("TX.CALL 1 GUARD a 1 AUTH pw"), [6]);
         assert_eq!(hidden(&format!("{}AUTH pw", "TX.CALL 1 GUARD a 1 ".repeat(50_000))), [250_001]);
+        assert_eq!(hidden("ACL DRYRUN ada AUTH pw"), [4]);
+        assert_eq!(hidden("COMMAND GETKEYS MIGRATE host 1 key 0 10 AUTH pw"), [9]);
+        assert_eq!(hidden("COMMAND GETKEYSANDFLAGS ACL DRYRUN ada GUARD a 1 AUTH pw"), [9]);
+        assert_eq!(hidden("SENTINEL SET mymaster auth-pass pw"), [4]);
         assert!(hidden("TX.CALL 1").is_empty());
         assert!(hidden("GET auth").is_empty());
     }
