@@ -82,6 +82,10 @@ fn writes_at_durability_none_need_no_quorum_and_survive_a_leadership_transfer() 
     let cluster = Cluster::new(&["--durability", "none", "--failover", "10000"]);
     let mut client = Client::connect(cluster.port(0));
     let followers = |signal| cluster.nodes[1..].iter().flatten().for_each(|node| node.signal(signal));
+    // A new node records its configuration at `sync`, and later writes wait for that.
+    until("the nodes are registered", || {
+        cluster.nodes.iter().flatten().all(|node| node.log_text().contains("using the cluster's users and settings"))
+    });
     client.ok("SET before 1");
     followers("STOP");
     client.ok("SET alone 1");

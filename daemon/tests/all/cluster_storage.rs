@@ -311,7 +311,9 @@ fn a_replica_that_has_lost_a_lock_is_rebuilt_instead_of_leading() {
     let before = std::fs::read(cluster.dir(1).with_extension("log")).unwrap().len();
     cluster.start(1, &[]);
     until("node 1 gets a snapshot", || {
-        let _ = cluster.run(&["cluster", "lead", "1"]);
+        // `corering cluster lead` would wait 20 s whenever the leadership stays or comes back.
+        Client::connect(cluster.port(0)).cmd("CLUSTER LEAD 1");
+        std::thread::sleep(std::time::Duration::from_millis(500));
         log(&cluster, 1).matches("joined the cluster").count() == 2
     });
     let text = log(&cluster, 1);

@@ -23,6 +23,14 @@ pub struct Cluster {
     _reserved: TcpListener,
 }
 
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.logs());
+        }
+    }
+}
+
 /// Reserves a block of ports outside the ephemeral range, so that no connection takes one while its
 /// node is down. The listener on the first port excludes other tests, including those in other
 /// processes.
