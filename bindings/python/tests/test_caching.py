@@ -126,7 +126,7 @@ def test_memoize_keys_depend_only_on_types_and_values(db: corering.Database) -> 
     with pytest.raises(TypeError, match="name="):
         db.cache(1).memoize()(closure)
     assert db.cache(1).memoize()(plain)(1) == 2
-    with pytest.warns(RuntimeWarning, match="every dict; pass name="):
+    with pytest.warns(RuntimeWarning, match="all objects of its type; pass name="):
         db.cache(1).memoize()({}.get)
 
 
@@ -134,13 +134,28 @@ def test_memoize_tells_the_functions_of_two_scripts_apart(tmp_path: Path) -> Non
     def run(*arguments: str) -> str:
         return subprocess.check_output([sys.executable, *arguments], cwd=tmp_path, text=True, timeout=120).strip()
 
-    for name in "first", "second":
-        (tmp_path / f"{name}.py").write_text(
+    def program(constant: object = None) -> str:
+        return (
             "import corering, os\n"
-            "def load():\n    return os.urandom(8).hex()\n"
+            f"def load():\n    return os.urandom(8).hex() or [{constant!r}, lambda: ..., 1 in {{1, 2}}]\n"
             "with corering.open('db', shards=1) as db:\n    print(db.cache(1).memoize()(load)())\n"
         )
-    assert run("first.py") == run("-m", "first") == run("-c", "import first") != run("second.py")
+
+    for path in "first.py", "second.py", "a/first.py", "a/__main__.py", "b/__main__.py":
+        (tmp_path / path).parent.mkdir(exist_ok=True)
+        (tmp_path / path).write_text(program())
+    programs = [
+        [["first.py"], [str(tmp_path / "first.py")], ["-c", "import runpy; runpy.run_path('first.py')"]],
+        [["-m", "first"], ["-c", "import first"]],
+        [["second.py"], ["-c", "import runpy; runpy.run_path('second.py', run_name='__main__')"]],
+        [["a/first.py"]],
+        [["a"], ["a/__main__.py"]],
+        [["b"]],
+        [["-c", program(1)]] * 2,
+        [["-c", program(2)]],
+    ]
+    results = [{run(*arguments) for arguments in ways} for ways in programs]
+    assert [len(it) for it in results] == [1] * len(programs) and len(set().union(*results)) == len(programs)
 
 
 def test_a_read_only_database_returns_the_loaded_value(tmp_path: Path) -> None:

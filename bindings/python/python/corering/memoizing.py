@@ -13,8 +13,10 @@ import enum
 import functools
 import hashlib
 import inspect
+import os
 import pathlib
 import sys
+import types
 import uuid
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Callable, Optional, Protocol, TypeVar, Union, cast
@@ -111,17 +113,29 @@ def _has_unique_name(function: Callable[..., object]) -> bool:
     return name != "<lambda>" and not inspect.ismethod(function) and set(captured) <= {name, "__class__"}
 
 
-def _default_name(function: Callable[..., object]) -> str:
-    """Every script is `__main__`, so its functions get the name under which it would be imported."""
-    module = function.__module__
-    if module in ("__main__", "__mp_main__"):
-        script = sys.modules.get(module)
-        spec, file = getattr(script, "__spec__", None), getattr(script, "__file__", None)
-        module = spec.name if spec else pathlib.PurePath(file).stem if file else module
+def _is_builtin_method(function: Callable[..., object]) -> bool:
+    """Such a method shares its name with that of every object of its type."""
     owner = getattr(function, "__self__", None)
-    if inspect.isbuiltin(function) and owner is not None and not inspect.ismodule(owner) and not inspect.isclass(owner):
-        warn(f"{function!r} shares its cached results with that method of every {type(owner).__name__}; pass name= to memoize")
-    return f"{module}.{function.__qualname__}"
+    return inspect.isbuiltin(function) and owner is not None and not inspect.ismodule(owner) and not inspect.isclass(owner)
+
+
+def _code_content(code: types.CodeType) -> tuple[object, ...]:
+    constants = [_code_content(it) if isinstance(it, types.CodeType) else repr(it) if it is ... else it for it in code.co_consts]
+    return code.co_code, code.co_names, constants
+
+
+def _origin(function: Callable[..., object]) -> str:
+    """The function's module. All scripts have one name, so their path stands for it, or else the function's code."""
+    module, inner = function.__module__, inspect.unwrap(function)
+    if module not in ("__main__", "__mp_main__", "<run_path>"):
+        return module
+    script: dict[str, Any] = getattr(inner, "__globals__", None) or getattr(sys.modules.get(module), "__dict__", {})
+    spec, file = script.get("__spec__"), script.get("__file__")
+    if spec is not None and spec.name != "__main__":
+        return str(spec.name)
+    if file and not file.startswith("<"):
+        return str(os.path.abspath(file))
+    return hashlib.sha256(_encode(_code_content(inner.__code__))).hexdigest() if inspect.isfunction(inner) else module
 
 
 @dataclasses.dataclass
@@ -138,8 +152,10 @@ class Memoizer:
     def __call__(self, function: Callable[P, T]) -> Memoized[P, T]:
         if self.name is None and not _has_unique_name(function):
             raise TypeError(f"{function!r} has no unique name; pass name= to memoize")
-        name = _default_name(function) if self.name is None else self.name
-        prefix, signature = f"memoize:{name}\0".encode(), inspect.signature(function)
+        if self.name is None and _is_builtin_method(function):
+            warn(f"{function!r} shares its cached results with that method of all objects of its type; pass name= to memoize")
+        name = f"{_origin(function)}.{function.__qualname__}" if self.name is None else self.name
+        prefix, signature = f"memoize:{name}\0".encode(errors="surrogateescape"), inspect.signature(function)
         call = cast(Callable[..., Any], function)
 
         def cache_key(*args: Any, **kwargs: Any) -> bytes:
