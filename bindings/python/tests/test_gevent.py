@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from .backends import grown
+
 #: A program of its own, because gevent patches the whole interpreter.
 PROGRAM = """
 from gevent import monkey
@@ -62,6 +64,69 @@ with corering.open(sys.argv[1], shards=2, shared=sys.argv[2] == "True") as db, d
 """
 
 
+POOL = """
+from gevent import monkey
+monkey.patch_all()
+import sys, time, corering, gevent
+
+def work():
+    for _ in range(10):
+        with db.lock("lock", timeout=60):
+            count = int(db.get(b"locked") or 0)
+            time.sleep(0.002)
+            db.put(b"locked", b"%d" % (count + 1))
+        with db.transaction(timeout=60) as tx:
+            count = int(tx.get_for_update(b"key") or 0)
+            time.sleep(0.002)
+            tx.put(b"key", b"%d" % (count + 1))
+        assert not db.queue("empty").receive(timeout=0.005)
+
+with corering.open(sys.argv[1], shards=2, shared=sys.argv[2] == "True") as db:
+    for job in [gevent.get_hub().threadpool.spawn(work) for _ in range(4)] + [gevent.spawn(work) for _ in range(2)]:
+        job.get()
+    assert db.get(b"locked") == db.get(b"key") == b"60"
+"""
+
+BATCH = """
+from gevent import monkey
+monkey.patch_all()
+import signal, sys, threading, time, corering, gevent
+
+locked = threading.Event()
+
+def hold():
+    with db.transaction(timeout=20) as tx:
+        tx.get_for_update(b"k0")
+        locked.set()
+        time.sleep(0.05)
+        tx.put(b"k0", b"1")
+
+def write():
+    locked.wait()
+    with db.batch() as batch:
+        counts = [batch.incr(b"k%d" % number) for number in range(12)]
+    assert [count.result for count in counts] == [2] + [1] * 11 and batch.version
+
+def share():
+    for _ in range(10):
+        shared.incr(b"shared")
+        shared.flush()
+
+def in_handler(*_):
+    with db.batch() as batch:
+        batch.put(b"signal", b"%r" % db.queue("empty").receive(timeout=0.05))
+
+with corering.connect(sys.argv[1]) as db:
+    gevent.joinall([gevent.spawn(hold), gevent.spawn(write)], raise_error=True)
+    shared = db.batch()
+    gevent.joinall([gevent.spawn(share) for _ in range(5)], raise_error=True)
+    assert db.get(b"shared") == b"50"
+    signal.signal(signal.SIGALRM, in_handler)
+    signal.setitimer(signal.ITIMER_REAL, 0.1)
+    while db.get(b"signal") != b"[]":
+        time.sleep(0.3)
+"""
+
 KEEP_ALIVE = """
 from gevent import monkey
 monkey.patch_all()
@@ -81,6 +146,16 @@ def run(program: str, *arguments: object) -> None:
 @pytest.mark.parametrize("shared", [False, True])
 def test_a_wait_lets_other_greenlets_run(tmp_path: Path, shared: bool) -> None:
     run(PROGRAM, tmp_path, shared)
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_the_threads_of_the_pool_wait_beside_greenlets(tmp_path: Path, shared: bool) -> None:
+    run(POOL, tmp_path, shared)
+
+
+def test_a_batch_over_groups_yields_and_loses_nothing(tmp_path: Path) -> None:
+    with grown(tmp_path / "db") as node:
+        run(BATCH, node.url)
 
 
 def test_a_session_outlasts_a_call_that_does_not_yield(tmp_path: Path) -> None:

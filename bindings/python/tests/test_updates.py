@@ -112,3 +112,41 @@ def test_a_commit_that_repeats_updates_warns_and_a_flush_repeats_none(db: coreri
 
     asyncio.run(main())
     assert db[b"n"] == b"9"
+
+
+def test_tasks_that_share_a_batch_lose_and_repeat_nothing(db: corering.Database) -> None:
+    async def add(batch: aio.AsyncBatch, task: int) -> list[corering.Deferred[int]]:
+        counts = []
+        for number in range(20):
+            counts.append(batch.put(b"%d:%d" % (task, number), b"").incr(b"n"))
+            await (batch.aflush() if number % 5 == task else asyncio.sleep(0))
+        return counts
+
+    async def main() -> None:
+        async with aio.AsyncDatabase(db) as adb:
+            async with adb.batch() as batch:
+                counts = await asyncio.gather(*(add(batch, task) for task in range(5)))
+            assert sorted(count.result for of_task in counts for count in of_task) == list(range(1, 101))
+
+    asyncio.run(main())
+    assert len(list(db.keys())) == 101
+
+
+@pytest.mark.parametrize("has_committed", [False, True])
+def test_a_failed_flush_keeps_the_writes_that_were_added_meanwhile(db: corering.Database, has_committed: bool) -> None:
+    async def main() -> None:
+        async with aio.AsyncDatabase(db) as adb, adb.batch() as batch:
+            if has_committed:
+                batch.put(b"first", b"")
+                await adb.commit(batch)
+            await adb.put(b"n", b"no number")
+            batch.incr(b"n")
+            flush = asyncio.ensure_future(batch.aflush())
+            await asyncio.sleep(0)
+            batch.put(b"meanwhile", b"")
+            with pytest.raises(corering.Error, match="integer"):
+                await flush
+            await adb.delete(b"n")
+
+    asyncio.run(main())
+    assert db[b"n"] == b"1" and b"meanwhile" in db

@@ -431,15 +431,16 @@ class AsyncDatabase(Completions):
         batch._warn_if_repeated(writes)
         is_first = batch._uncommitted is None
         _, outcome = await self._begin_in_turn(lambda at: int(lib.corering_queue_submit_batch(self._queue, writes.raw, options, at)))
+        updates = list(writes.updates)
         with batch._committing(is_flush):
             try:
                 done = await asyncio.shield(outcome)
             except asyncio.CancelledError:
-                batch._cancelled = (outcome, list(writes.updates), is_first) if batch._in_block or is_flush else None
+                batch._cancelled = (outcome, updates, is_first) if batch._in_block or is_flush else None
                 raise
             if done.error is not None:
                 raise done.error
-        resolve(writes.updates, done.value)
+        resolve(updates, done.value)
         batch.version = done.version
         return done.version
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import threading
 from collections.abc import Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Optional
 
 from ._native import ffi, lib
+from .deadlines import has_deadline
 from .errors import Error, OutcomeUnknownError, check
+from .greenlets import is_cooperative, may_yield
 from .locks import Session
 from .settings import (
     Buffer,
@@ -30,6 +33,8 @@ if TYPE_CHECKING:
     import asyncio
 
     from .operations import Result
+
+_NO_LOCK: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
 
 
 def _earlier_outcome_unknown() -> OutcomeUnknownError:
@@ -86,6 +91,10 @@ class Batch(Updates):
         self._in_block = False
         #: After a flush, or a commit within a block: a second batch with the writes that were added since.
         self._uncommitted: Optional[Writes] = None
+        #: While such a call runs: the one that `_uncommitted` becomes again if the call fails.
+        self._if_failed: Optional[Writes] = None
+        #: Greenlets that share the batch commit one after another.
+        self._turn = threading.RLock() if is_cooperative() else _NO_LOCK
         #: Such a call, if it may or may not have taken effect.
         self._in_doubt: Optional[Literal["flush", "commit"]] = None
         #: If its task was cancelled: its completion, its updates, and whether it had all earlier writes.
@@ -106,7 +115,8 @@ class Batch(Updates):
         options = write_options(ttl, expires_at, None, keyspace_number(keyspace, self._db), None, session)
         check(lib.corering_batch_put(self._batch.raw, key, len(key), value, len(value), options))
         if self._uncommitted is not None:
-            check(lib.corering_batch_put(self._uncommitted.raw, key, len(key), value, len(value), options))
+            for copy in self._copies():
+                check(lib.corering_batch_put(copy.raw, key, len(key), value, len(value), options))
         return self
 
     def delete(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Batch:
@@ -115,13 +125,18 @@ class Batch(Updates):
         options = write_options(None, None, None, keyspace_number(keyspace, self._db))
         check(lib.corering_batch_delete(self._batch.raw, key, len(key), options))
         if self._uncommitted is not None:
-            check(lib.corering_batch_delete(self._uncommitted.raw, key, len(key), options))
+            for copy in self._copies():
+                check(lib.corering_batch_delete(copy.raw, key, len(key), options))
         return self
 
     def _add(self, name: str, arguments: tuple[Any, ...], update: Optional[Deferred[Any]] = None) -> None:
         self._batch.add(name, arguments, update)
         if self._uncommitted is not None:
-            self._uncommitted.add(name, arguments, update)
+            for copy in self._copies():
+                copy.add(name, arguments, update)
+
+    def _copies(self) -> list[Writes]:
+        return [copy for copy in (self._uncommitted, self._if_failed) if copy is not None]
 
     def __setitem__(self, key: BytesLike, value: Buffer) -> None:
         self.put(key, value)
@@ -143,21 +158,21 @@ class Batch(Updates):
         """Discards all writes in the batch."""
         check(lib.corering_batch_clear(self._batch.raw))
         self._batch.updates = []
-        self._uncommitted = self._in_doubt = self._cancelled = None
+        self._uncommitted = self._if_failed = self._in_doubt = self._cancelled = None
 
     def commit(self) -> int:
         """Commits all writes atomically and returns the commit version. The batch keeps its writes,
         so a second commit repeats them. To commit in parts, use `flush`.
         """
-        return self._commit(self._batch)
+        with self._turn:
+            return self._commit(self._batch)
 
     def flush(self) -> int:
-        """Commits what the end of the block would, empties the batch, and returns the commit version.
+        """Commits what the end of the block would, removes that from the batch, and returns the commit version.
         If its outcome is unknown, later flushes and the end of the block raise until a `commit` or a `clear`.
         """
-        version = self._commit(self._unflushed(), is_flush=True)
-        self.clear()
-        return version
+        with self._turn:
+            return self._commit(self._unflushed(), is_flush=True)
 
     def _unflushed(self) -> Writes:
         if self._in_doubt:
@@ -168,14 +183,24 @@ class Batch(Updates):
         return self._batch if self._uncommitted is None else self._uncommitted
 
     def _commit(self, writes: Writes, *, is_flush: bool = False) -> int:
-        version, results = ffi.new("uint64_t *"), ffi.new("corering_value *")
         options = write_options(None, None, self._durability, 0, self._guard)
         self._warn_if_repeated(writes)
+        updates = list(writes.updates)
         with self._committing(is_flush):
-            self._check(lib.corering_batch_commit_results(writes.raw, options, version, results))
-        resolve(writes.updates, take_results(results))
-        self.version = int(version[0])
-        return self.version
+            version, results = self._submit(writes, options)
+        resolve(updates, results)
+        self.version = version
+        return version
+
+    def _submit(self, writes: Writes, options: Any) -> tuple[int, Optional[bytes]]:
+        """Returns the commit's version and the results of its updates."""
+        if self._owner is not None and self._owner._remote and may_yield() and not has_deadline():
+            # A batch over groups waits for key locks, which another greenlet may hold.
+            done = self._owner._home.complete(lambda queue: int(lib.corering_queue_submit_batch(queue, writes.raw, options, 0)))
+            return done.version, done.value
+        version, results = ffi.new("uint64_t *"), ffi.new("corering_value *")
+        self._check(lib.corering_batch_commit_results(writes.raw, options, version, results))
+        return int(version[0]), take_results(results)
 
     def _warn_if_repeated(self, writes: Writes) -> None:
         if len(writes.updates) > len(self._pending().updates):
@@ -184,18 +209,24 @@ class Batch(Updates):
     @contextlib.contextmanager
     def _committing(self, is_flush: bool) -> Iterator[None]:
         """Wraps a commit, so that a flush or the end of the block repeats it only if it is known to
-        have failed.
+        have failed. The writes that other tasks add meanwhile are left for the next one.
         """
-        before = self._uncommitted, self._in_doubt
+        before, later = (self._uncommitted, self._in_doubt), None
         if self._in_block or is_flush:
-            self._uncommitted, self._in_doubt = Writes(self._db), "flush" if is_flush else self._in_doubt or "commit"
+            self._if_failed, later = self._uncommitted, Writes(self._db)
+            self._uncommitted, self._in_doubt = later, "flush" if is_flush else self._in_doubt or "commit"
         try:
             yield
         except Error as error:
-            if not error.may_have_committed:
+            # Unless the batch was cleared meanwhile.
+            if not error.may_have_committed and self._uncommitted is later:
                 self._uncommitted, self._in_doubt = before
             raise
-        if not self._in_block and not is_flush:
+        finally:
+            self._if_failed = None
+        if is_flush and self._uncommitted is not None:
+            self._batch = self._uncommitted
+        if is_flush or not self._in_block:
             self._uncommitted = None
         self._in_doubt = self._cancelled = None
 
@@ -217,6 +248,7 @@ class Batch(Updates):
     def __exit__(
         self, kind: Optional[type[BaseException]], error: Optional[BaseException], trace: Optional[TracebackType]
     ) -> None:
-        writes = self._leave_block(commits=kind is None)
-        if writes is not None:
-            self._commit(writes)
+        with self._turn:
+            writes = self._leave_block(commits=kind is None)
+            if writes is not None:
+                self._commit(writes)

@@ -14,6 +14,20 @@ def is_cooperative() -> bool:
     return isinstance(getattr(select, "poll", None), type)
 
 
+def may_yield() -> bool:
+    """Whether a wait can let other greenlets run. Signal handlers may run in gevent's hub, which cannot."""
+    if not is_cooperative():
+        return False
+    gevent = sys.modules.get("gevent")
+    return gevent is None or not isinstance(gevent.getcurrent(), gevent.hub.Hub)
+
+
+def new_poll() -> select.poll:
+    """A poll object for one wait. That of gevent belongs to the thread that has created it."""
+    poll: select.poll = select.poll() if may_yield() else unpatched("select", "poll")()
+    return poll
+
+
 def unpatched(module: str, name: str) -> Any:
     """An item of the standard library as it is without gevent."""
     monkey = sys.modules.get("gevent.monkey")

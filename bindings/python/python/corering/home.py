@@ -17,7 +17,7 @@ from typing import Any, Callable, Optional
 from ._native import ffi, lib
 from .deadlines import cleans_up
 from .errors import Error, check
-from .greenlets import is_cooperative
+from .greenlets import is_cooperative, may_yield, new_poll
 from .keeping import KeepAliveThread
 from .messages import Messages
 from .operations import Result, result
@@ -66,6 +66,14 @@ class Home:
             return None
         return self._take_result(queue)
 
+    def complete(self, submit: Callable[[Any], int]) -> Result:
+        """Like `wait`, without a timeout. Raises the operation's error."""
+        done = self.wait(submit)
+        assert done is not None, "the wait has no timeout"
+        if done.error is not None:
+            raise done.error
+        return done
+
     def wait_for_lock(self, submit: Callable[[Any], int], grant: Any) -> None:
         """Like `wait`, for a corering_grant. If a signal handler raises, the wait is cancelled.
         `grant` then has a token if the lock was granted first, and the caller must release it.
@@ -113,7 +121,6 @@ class _Queue:
         #: 1 once the completion is in `result`.
         self.count = ffi.new("size_t *")
         self._accepted = ffi.new("size_t *")
-        self._poll: Optional[select.poll] = None
 
     def wait(self, timeout_ms: Optional[int]) -> bool:
         """Waits for the completion. Returns false on timeout."""
@@ -122,7 +129,7 @@ class _Queue:
         check(lib.corering_queue_reap(self.raw, self.result, 1, self.count))
         if not self.count[0]:
             # Even a short wait would stop the other greenlets.
-            fast_ms = 0 if is_cooperative() else _FAST_WAIT_MS
+            fast_ms = 0 if may_yield() else _FAST_WAIT_MS
             self._wait_in_library(fast_ms if timeout_ms is None else min(fast_ms, timeout_ms))
         end = None if timeout_ms is None else time.monotonic() + timeout_ms / 1000
         while not self.count[0]:
@@ -149,9 +156,7 @@ class _Queue:
         )
 
     def _readable(self) -> select.poll:
-        if self._poll is None:
-            fd = ffi.new("int32_t *")
-            check(lib.corering_queue_fd(self.raw, fd))
-            self._poll = select.poll()
-            self._poll.register(int(fd[0]), select.POLLIN)
-        return self._poll
+        fd, poll = ffi.new("int32_t *"), new_poll()
+        check(lib.corering_queue_fd(self.raw, fd))
+        poll.register(int(fd[0]), select.POLLIN)
+        return poll

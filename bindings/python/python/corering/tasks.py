@@ -39,20 +39,24 @@ T = TypeVar("T")
 
 
 class AsyncBatch(Batch):
-    """A batch of one task. `async with` commits it without blocking the loop. A plain `with`,
-    `commit` and `flush` block the loop.
+    """A batch, which the tasks of one loop may share. `async with` commits it without blocking the loop.
+    A plain `with`, `commit` and `flush` block the loop.
     """
 
     def __init__(self, db: AsyncDatabase, durability: Optional[DurabilityLike], guard: Optional[Guards]) -> None:
         super().__init__(db._db._db, durability, guard, db._db)
         self._async_db = db
 
+    @functools.cached_property
+    def _async_turn(self) -> asyncio.Lock:
+        """Created in a coroutine, because Python 3.9 binds it to a loop at once."""
+        return asyncio.Lock()
+
     async def aflush(self) -> int:
-        """Like `flush`, without blocking the loop."""
-        await self._await_cancelled_commit()
-        version = await self._async_db._commit(self, self._unflushed(), is_flush=True)
-        self.clear()
-        return version
+        """Like `flush`, without blocking the loop. Writes that are added meanwhile stay in the batch."""
+        async with self._async_turn:
+            await self._await_cancelled_commit()
+            return await self._async_db._commit(self, self._unflushed(), is_flush=True)
 
     async def _await_cancelled_commit(self) -> None:
         """The batch counts the writes of such a commit as committed, so it must learn of a failure."""
@@ -78,7 +82,8 @@ class AsyncBatch(Batch):
     ) -> None:
         try:
             if kind is None:
-                await self._await_cancelled_commit()
+                async with self._async_turn:
+                    await self._await_cancelled_commit()
         except BaseException:
             self._leave_block(commits=False)
             raise

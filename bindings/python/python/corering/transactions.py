@@ -395,11 +395,7 @@ class Transaction(TransactionBase):
         """Waits for a key lock. If a signal interrupts the wait, the transaction may still get the
         lock, and then holds it until it ends.
         """
-        done = self._home.wait(submit)
-        assert done is not None, "the wait has no timeout"
-        if done.error is not None:
-            raise done.error
-        return done
+        return self._home.complete(submit)
 
     @overload
     def scan(self, prefix: Optional[BytesLike] = None, *, full: Literal[False] = False, **range_: Any) -> Scan: ...
