@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import datetime
-from typing import Optional
+import itertools
+import sys
+from typing import Any, Optional
 
 import corering
 import pytest
@@ -150,3 +153,30 @@ def test_a_failed_flush_keeps_the_writes_that_were_added_meanwhile(db: corering.
 
     asyncio.run(main())
     assert db[b"n"] == b"1" and b"meanwhile" in db
+
+
+@pytest.mark.parametrize("handler", ["flush", "incr", "put"])
+def test_a_signal_handler_that_uses_the_batch_loses_and_repeats_nothing(db: corering.Database, handler: str) -> None:
+    """A profile function stands for the handler, which runs at each call and return in turn."""
+
+    def run(at: int) -> bool:
+        batch, events, expected = db.batch(durability="none"), itertools.count(), {b"one": b"1", b"two": b"1"}
+
+        def interrupt(*_: Any) -> None:
+            if next(events) == at:
+                with contextlib.suppress(corering.BusyError):
+                    getattr(batch, handler)(*{"flush": [], "incr": [b"own"], "put": [b"own", b"1"]}[handler])
+                    expected.update({} if handler == "flush" else {b"own": b"1"})
+
+        sys.setprofile(interrupt)
+        try:
+            batch.put(b"one", b"1").incr(b"two")
+            batch.flush()
+        finally:
+            sys.setprofile(None)
+        batch.flush()
+        assert dict(db.items()) == expected, at
+        db.clear()
+        return next(events) > at
+
+    assert len(list(itertools.takewhile(run, itertools.count()))) > 20

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, Optional
 
 from ._native import ffi, lib
 from .deadlines import has_deadline
-from .errors import Error, OutcomeUnknownError, check
+from .errors import BusyError, Error, OutcomeUnknownError, check
 from .greenlets import is_cooperative, may_yield
 from .locks import Session
 from .settings import (
@@ -59,6 +59,10 @@ class Writes:
             check(call(self.raw, *arguments, ffi.NULL))
             self.updates.append(update)
 
+    def clear(self) -> None:
+        check(lib.corering_batch_clear(self.raw))
+        self.updates = []
+
     def __len__(self) -> int:
         count = ffi.new("size_t *")
         check(lib.corering_batch_len(self.raw, count))
@@ -94,7 +98,9 @@ class Batch(Updates):
         #: While such a call runs: the one that `_uncommitted` becomes again if the call fails.
         self._if_failed: Optional[Writes] = None
         #: Greenlets that share the batch commit one after another.
-        self._turn = threading.RLock() if is_cooperative() else _NO_LOCK
+        self._lock = threading.Lock() if is_cooperative() else _NO_LOCK
+        #: The threads or greenlets that are in a blocking commit, or wait for their turn.
+        self._committers: set[int] = set()
         #: Such a call, if it may or may not have taken effect.
         self._in_doubt: Optional[Literal["flush", "commit"]] = None
         #: If its task was cancelled: its completion, its updates, and whether it had all earlier writes.
@@ -130,6 +136,8 @@ class Batch(Updates):
         return self
 
     def _add(self, name: str, arguments: tuple[Any, ...], update: Optional[Deferred[Any]] = None) -> None:
+        if self._committers:
+            self._refuse_reentry()
         self._batch.add(name, arguments, update)
         if self._uncommitted is not None:
             for copy in self._copies():
@@ -156,23 +164,38 @@ class Batch(Updates):
 
     def clear(self) -> None:
         """Discards all writes in the batch."""
-        check(lib.corering_batch_clear(self._batch.raw))
-        self._batch.updates = []
+        self._batch.clear()
         self._uncommitted = self._if_failed = self._in_doubt = self._cancelled = None
 
     def commit(self) -> int:
         """Commits all writes atomically and returns the commit version. The batch keeps its writes,
         so a second commit repeats them. To commit in parts, use `flush`.
         """
-        with self._turn:
+        with self._turn():
             return self._commit(self._batch)
 
     def flush(self) -> int:
         """Commits what the end of the block would, removes that from the batch, and returns the commit version.
         If its outcome is unknown, later flushes and the end of the block raise until a `commit` or a `clear`.
         """
-        with self._turn:
+        with self._turn():
             return self._commit(self._unflushed(), is_flush=True)
+
+    @contextlib.contextmanager
+    def _turn(self) -> Iterator[None]:
+        self._refuse_reentry()
+        caller = threading.get_ident()
+        try:
+            self._committers.add(caller)
+            with self._lock:
+                yield
+        finally:
+            self._committers.discard(caller)
+
+    def _refuse_reentry(self) -> None:
+        """A signal handler cannot tell whether the commit that it has interrupted includes its updates."""
+        if threading.get_ident() in self._committers:
+            raise BusyError("the batch is being committed by the code that this call has interrupted", lib.CORERING_ERROR_BUSY)
 
     def _unflushed(self) -> Writes:
         if self._in_doubt:
@@ -225,7 +248,10 @@ class Batch(Updates):
         finally:
             self._if_failed = None
         if is_flush and self._uncommitted is not None:
-            self._batch = self._uncommitted
+            # In place if possible: a signal handler's flush may have interrupted a call that adds to it.
+            self._batch.clear()
+            if len(self._uncommitted):
+                self._batch = self._uncommitted
         if is_flush or not self._in_block:
             self._uncommitted = None
         self._in_doubt = self._cancelled = None
@@ -248,7 +274,7 @@ class Batch(Updates):
     def __exit__(
         self, kind: Optional[type[BaseException]], error: Optional[BaseException], trace: Optional[TracebackType]
     ) -> None:
-        with self._turn:
+        with self._turn():
             writes = self._leave_block(commits=kind is None)
             if writes is not None:
                 self._commit(writes)

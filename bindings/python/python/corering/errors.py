@@ -92,7 +92,7 @@ class IncrementOverflowError(Error, OverflowError):
 
 
 class BusyError(Error):
-    """A queue is full; nothing was done; try again."""
+    """A queue is full, or a batch is being committed; nothing was done; try again."""
 
 
 class NoSpaceError(Error, OSError):
