@@ -144,6 +144,7 @@ def test_memoize_tells_the_functions_of_two_scripts_apart(tmp_path: Path) -> Non
     for path in "first.py", "second.py", "a/first.py", "a/__main__.py", "b/__main__.py":
         (tmp_path / path).parent.mkdir(exist_ok=True)
         (tmp_path / path).write_text(program())
+    (tmp_path / "runner.py").write_text("import sys\nexec(sys.argv[1])")
     programs = [
         [["first.py"], [str(tmp_path / "first.py")], ["-c", "import runpy; runpy.run_path('first.py')"]],
         [["-m", "first"], ["-c", "import first"]],
@@ -152,7 +153,8 @@ def test_memoize_tells_the_functions_of_two_scripts_apart(tmp_path: Path) -> Non
         [["a"], ["a/__main__.py"]],
         [["b"]],
         [["-c", program(1)]] * 2,
-        [["-c", program(2)]],
+        [["-c", program(2)], ["runner.py", program(2)]],
+        [["runner.py", program(3)]],
     ]
     results = [{run(*arguments) for arguments in ways} for ways in programs]
     assert [len(it) for it in results] == [1] * len(programs) and len(set().union(*results)) == len(programs)

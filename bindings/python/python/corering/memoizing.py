@@ -130,10 +130,10 @@ def _origin(function: Callable[..., object]) -> str:
     if module not in ("__main__", "__mp_main__", "<run_path>"):
         return module
     script: dict[str, Any] = getattr(inner, "__globals__", None) or getattr(sys.modules.get(module), "__dict__", {})
-    spec, file = script.get("__spec__"), script.get("__file__")
+    spec, file = script.get("__spec__"), inner.__code__.co_filename if inspect.isfunction(inner) else script.get("__file__")
     if spec is not None and spec.name != "__main__":
         return str(spec.name)
-    if file and not file.startswith("<"):
+    if file and os.path.isfile(file) and not file.startswith(("/dev/fd/", "/dev/stdin", "/proc/")):
         return str(os.path.abspath(file))
     return hashlib.sha256(_encode(_code_content(inner.__code__))).hexdigest() if inspect.isfunction(inner) else module
 
