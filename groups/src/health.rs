@@ -16,6 +16,8 @@ const SPARE_SEGMENTS_MIN: u64 = 6;
 pub struct GroupHealth {
     pub slots: SlotRange,
     pub leader: Option<NodeId>,
+    /// It has no known leader, but a voter that runs behind a broken link may be that.
+    pub may_have_unheard_leader: bool,
     /// The number of further voters that can fail without loss of quorum.
     pub spare_voters: usize,
     /// Fewer voters work than `replicas` asks for.
@@ -81,7 +83,14 @@ fn assess_all(view: &View, replicas: usize, is_up: &dyn Fn(NodeId) -> bool, brok
     let mut all = Vec::from_iter(view.groups.values().map(|group| assess(view, group, replicas, is_up, broken)));
     all.extend(view.slot_map().gaps().map(|slots| {
         let problems = vec!["no running node reports a replica".to_owned()];
-        GroupHealth { slots, leader: None, spare_voters: 0, is_under_replicated: true, problems }
+        GroupHealth {
+            slots,
+            leader: None,
+            may_have_unheard_leader: false,
+            spare_voters: 0,
+            is_under_replicated: true,
+            problems,
+        }
     }));
     all.sort_by_key(|health| health.slots.start());
     all
@@ -95,7 +104,9 @@ fn assess(
     broken: &[Link],
 ) -> GroupHealth {
     let (id, voters) = (GroupId::of(group.slots), &group.members.voters);
+    let is_cut_off = |node: &NodeId| !is_up(*node) && broken.iter().any(|(_, unheard)| unheard == node);
     let problem = |node: &NodeId| match *node {
+        node if is_cut_off(&node) => Some(format!("node {node} runs behind a broken link")),
         node if !is_up(node) => Some(format!("node {node} is silent")),
         node if view.replica(node, id).is_none() => Some(format!("node {node} runs no replica")),
         node if group.members.unready.contains(&node) => Some(format!("the replica on node {node} is not ready")),
@@ -118,7 +129,15 @@ fn assess(
     }
     let leader = group.leader.filter(|node| is_up(*node));
     let spare_voters = leader.map_or(0, |_| working.saturating_sub(voters.len() / 2 + 1));
-    GroupHealth { slots: group.slots, leader, spare_voters, is_under_replicated: working < replicas, problems }
+    let may_have_unheard_leader = leader.is_none() && voters.iter().any(is_cut_off);
+    GroupHealth {
+        slots: group.slots,
+        leader,
+        may_have_unheard_leader,
+        spare_voters,
+        is_under_replicated: working < replicas,
+        problems,
+    }
 }
 
 #[cfg(test)]
@@ -156,6 +175,11 @@ mod tests {
             let [known, gap] = &assess_all(&view, 3, &|node| node.0 < up, &[])[..] else { panic!() };
             assert_eq!((known.problems.concat().as_str(), known.spare_voters), (problem, problem.is_empty().into()));
             assert_eq!((known.is_under_replicated, gap.slots, gap.leader), (!problem.is_empty(), unknown, None));
+            for (broken, may_lead) in [(vec![], false), (vec![(NodeId(1), NodeId(0))], true)] {
+                let unheard = &assess_all(&view, 3, &|node| node.0 > 0, &broken)[0];
+                assert_eq!((unheard.leader, unheard.may_have_unheard_leader), (None, may_lead));
+                assert_eq!(unheard.problems[0] == "node 0 runs behind a broken link", may_lead);
+            }
         }
     }
 }

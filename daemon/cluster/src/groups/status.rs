@@ -87,8 +87,11 @@ pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups) {
 /// A sentence on the group that is closest to failure.
 pub(crate) fn describe_weakest(health: &[GroupHealth]) -> Option<String> {
     let rank = |group: &&GroupHealth| (group.leader.is_some(), group.spare_voters);
-    let weakest = health.iter().min_by_key(rank)?;
+    let weakest = health.iter().min_by_key(|group| (rank(group), group.may_have_unheard_leader))?;
     let state = match rank(&weakest) {
+        (false, _) if weakest.may_have_unheard_leader => {
+            "has no leader that this node reaches, but other nodes may serve its keys".to_owned()
+        }
         (false, _) => "has no leader, so its keys are unavailable".to_owned(),
         (true, 0) => "stops if another voter fails".to_owned(),
         (true, spare) => format!("can lose {spare} of its voters"),
