@@ -28,6 +28,8 @@ pub enum Canary {
     CaptureChangedPrepared,
     /// A leader stays although it cannot reach a running node.
     LeadAtBrokenLink,
+    /// A replica keeps its leadership although it has long ceased to serve.
+    LeadWithoutServing,
     /// Law 27: the simulated client takes the snapshots of the groups while they serve.
     #[cfg(test)]
     SnapshotWithoutPause,

@@ -25,6 +25,7 @@ use crate::frames::{Frame, Message};
 use crate::hosting::{self, Hosted};
 use crate::links::Links;
 use crate::report::{NodeReport, Obstacles, Order};
+use crate::stalls::Stalls;
 use crate::stream::Streams;
 use crate::{GroupId, Leader, LocalReplica, SlotMap, View};
 
@@ -294,12 +295,13 @@ impl Groups {
         }
         let mut sent =
             NodeReport { run: self.root.host.random_u64(), zone: self.config.zone.clone(), ..NodeReport::default() };
-        let (mut due_ns, mut sent_obstacles) = (0, Obstacles::default());
+        let (mut due_ns, mut sent_obstacles, mut stalls) = (0, Obstacles::default(), Stalls::default());
         loop {
             self.start_replicas();
             let members = self.root.raft.status().members;
             self.forget_absent_nodes(&members);
             self.note_unheard_nodes();
+            stalls.check(&self);
             if self.root.leader().is_some() {
                 self.balance();
             } else {

@@ -32,6 +32,13 @@ struct SimEnvironment {
     failures: Arc<Mutex<BTreeMap<NodeId, String>>>,
     hosts: BTreeMap<GroupId, Arc<dyn Host>>,
     holders: Arc<Mutex<BTreeSet<u16>>>,
+    blocked_for: Arc<Mutex<BTreeMap<NodeId, Duration>>>,
+}
+
+impl SimEnvironment {
+    fn block<'a>(&self, executor: &'a dyn Executor) -> LocalFuture<'a, ()> {
+        self.blocked_for.lock().get(&self.node).map_or(Box::pin(async {}), |time| executor.sleep(*time))
+    }
 }
 
 impl Environment for SimEnvironment {
@@ -43,9 +50,9 @@ impl Environment for SimEnvironment {
         self.holders.lock().contains(&member.node.0)
     }
 
-    fn start_serving<'a>(&'a self, leader: &'a Arc<Leader>, _: &'a dyn Executor) -> LocalFuture<'a, ()> {
+    fn start_serving<'a>(&'a self, leader: &'a Arc<Leader>, executor: &'a dyn Executor) -> LocalFuture<'a, ()> {
         leader.participant.get_or_init(|| Box::new(super::drafts::ListDraft::new(leader)));
-        Box::pin(async {})
+        self.block(executor)
     }
 
     /// Requests go on until the engine stops, which is the worst case.
@@ -54,8 +61,8 @@ impl Environment for SimEnvironment {
         executor.sleep(2 * MS)
     }
 
-    fn stop_serving<'a>(&'a self, _: &'a Arc<Leader>, _: &'a dyn Executor) -> LocalFuture<'a, ()> {
-        Box::pin(async {})
+    fn stop_serving<'a>(&'a self, _: &'a Arc<Leader>, executor: &'a dyn Executor) -> LocalFuture<'a, ()> {
+        self.block(executor)
     }
 
     fn on_failure(&self, group: GroupId, error: Error) {
@@ -76,6 +83,8 @@ pub struct Cluster {
     size: u16,
     config: Config,
     pub holders: Arc<Mutex<BTreeSet<u16>>>,
+    /// How long a node's leaders take to open and to close. The simulator's blocking file calls take no time.
+    pub blocked_for: Arc<Mutex<BTreeMap<NodeId, Duration>>>,
     pub nodes: RefCell<BTreeMap<NodeId, Arc<Groups>>>,
     /// Frames for which it returns true are lost. `None` stands for one of the root group.
     pub drops: RefCell<FrameFilter>,
@@ -139,6 +148,7 @@ pub fn with_machines<T>(
         size,
         config,
         holders: Arc::new(Mutex::new((0..3).collect())),
+        blocked_for: Arc::default(),
         nodes: RefCell::default(),
         drops: RefCell::new(Box::new(|_| false)),
         crash_kind: Cell::new(CrashKind::Machine),
@@ -203,6 +213,7 @@ impl Cluster {
         let env = Arc::new(SimEnvironment {
             hosts: (0..SLOTS).step_by(256).map(group_host).collect(),
             holders: Arc::clone(&self.holders),
+            blocked_for: Arc::clone(&self.blocked_for),
             node,
             closing: Arc::clone(&self.closing),
             failures: Arc::clone(&self.failures),

@@ -202,6 +202,42 @@ fn the_others_serve_beside_a_hung_disk() {
     for_each_seed(0..2, |seed| run(seed, Trouble::HungDisk));
 }
 
+/// The groups are idle, so no write to their logs shows that the disk hangs.
+#[test]
+fn the_others_serve_after_a_node_with_a_hung_disk_has_resigned() {
+    let run = |seed: u64| {
+        let scenario = |cluster: &Rc<Cluster>| {
+            cluster.split_into(GROUPS);
+            cluster.settle();
+            let keys = Vec::from_iter(cluster.view().groups.values().map(|group| key_in(group.slots, "key", 0)));
+            let node = NodeId(seed as u16 % 3);
+            let remains = inject(cluster, Trouble::HungDisk, node, node);
+            cluster.blocked_for.lock().insert(node, Duration::from_secs(3600));
+            cluster.nodes.borrow()[&node].resign_all();
+            cluster.run_for(FAILOVER);
+            expect_service(cluster, &remains, &keys, &format!("node {node} has resigned"));
+        };
+        with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario);
+    };
+    for_each_seed(0..3, run);
+    finds(Bug::Own(Canary::LeadWithoutServing), "not served", 0..3, run);
+}
+
+#[test]
+fn replicas_that_are_all_slow_to_open_get_a_leader() {
+    let scenario = |cluster: &Rc<Cluster>| {
+        cluster.split_into(1);
+        cluster.settle();
+        let (node, _) = cluster.leaders().into_iter().find(|(_, leader)| !leader.group.is_root()).unwrap();
+        cluster.blocked_for.lock().extend(cluster.node_ids().map(|node| (node, 10 * FAILOVER)));
+        cluster.nodes.borrow()[&node].resign_all();
+        cluster.run_for(20 * FAILOVER);
+        let remains = Remains { healthy: cluster.node_ids().collect(), cut: None };
+        expect_service(cluster, &remains, &[b"key".to_vec()], "all nodes are slow");
+    };
+    for_each_seed(0..2, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario));
+}
+
 #[test]
 fn the_others_serve_beside_a_full_disk() {
     for_each_seed(0..3, |seed| run(seed, Trouble::FullDisk));
