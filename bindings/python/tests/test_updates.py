@@ -155,12 +155,13 @@ def test_a_failed_flush_keeps_the_writes_that_were_added_meanwhile(db: corering.
     assert db[b"n"] == b"1" and b"meanwhile" in db
 
 
+@pytest.mark.parametrize("is_awaited", [False, True])
 @pytest.mark.parametrize("handler", ["flush", "incr", "put"])
-def test_a_signal_handler_that_uses_the_batch_loses_and_repeats_nothing(db: corering.Database, handler: str) -> None:
+def test_a_signal_handler_that_uses_the_batch_loses_and_repeats_nothing(db: corering.Database, handler: str, is_awaited: bool) -> None:
     """A profile function stands for the handler, which runs at each call and return in turn."""
 
-    def run(at: int) -> bool:
-        batch, events, expected = db.batch(durability="none"), itertools.count(), {b"one": b"1", b"two": b"1"}
+    async def run(adb: aio.AsyncDatabase, at: int) -> bool:
+        batch, events, expected = adb.batch(durability="none"), itertools.count(), {b"one": b"1", b"two": b"1"}
 
         def interrupt(*_: Any) -> None:
             if next(events) == at:
@@ -171,7 +172,7 @@ def test_a_signal_handler_that_uses_the_batch_loses_and_repeats_nothing(db: core
         sys.setprofile(interrupt)
         try:
             batch.put(b"one", b"1").incr(b"two")
-            batch.flush()
+            await batch.aflush() if is_awaited else batch.flush()
         finally:
             sys.setprofile(None)
         batch.flush()
@@ -179,4 +180,11 @@ def test_a_signal_handler_that_uses_the_batch_loses_and_repeats_nothing(db: core
         db.clear()
         return next(events) > at
 
-    assert len(list(itertools.takewhile(run, itertools.count()))) > 20
+    async def main() -> int:
+        async with aio.AsyncDatabase(db) as adb:
+            at = 0
+            while await run(adb, at):
+                at += 1
+            return at
+
+    assert asyncio.run(main()) > 20

@@ -69,7 +69,7 @@ from .tasks import AsyncWatch as AsyncWatch
 from .tasks import OpeningSession, RemoteTransaction
 from .threads import in_new_thread
 from .transactions import How, pause
-from .updates import resolve
+from .updates import Deferred, resolve
 
 if TYPE_CHECKING:
     from typing_extensions import Concatenate, ParamSpec, Unpack
@@ -430,9 +430,20 @@ class AsyncDatabase(Completions):
         options = write_options(None, None, batch._durability if durability is None else durability, 0, guards or None)
         batch._warn_if_repeated(writes)
         is_first = batch._uncommitted is None
-        _, outcome = await self._begin_in_turn(lambda at: int(lib.corering_queue_submit_batch(self._queue, writes.raw, options, at)))
-        updates = list(writes.updates)
-        with batch._committing(is_flush):
+        updates: list[Deferred[Any]] = []
+
+        def send(at: int) -> int:
+            # In one step with the submission, so that what a signal handler adds is in this commit or the next.
+            with contextlib.suppress(BusyError), batch._alone(), contextlib.ExitStack() as attempt:
+                attempt.enter_context(batch._committing(is_flush))
+                self._db._check(lib.corering_queue_submit_batch(self._queue, writes.raw, options, at))
+                updates.extend(writes.updates)
+                committing.enter_context(attempt.pop_all())
+                return int(lib.CORERING_OK)
+            return int(lib.CORERING_ERROR_BUSY)
+
+        with contextlib.ExitStack() as committing:
+            _, outcome = await self._begin_in_turn(send)
             try:
                 done = await asyncio.shield(outcome)
             except asyncio.CancelledError:

@@ -181,8 +181,11 @@ class Batch(Updates):
         with self._turn():
             return self._commit(self._unflushed(), is_flush=True)
 
+    def _turn(self) -> contextlib.AbstractContextManager[None]:
+        return self._alone()
+
     @contextlib.contextmanager
-    def _turn(self) -> Iterator[None]:
+    def _alone(self) -> Iterator[None]:
         self._refuse_reentry()
         caller = threading.get_ident()
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 from collections.abc import Coroutine
 from types import TracebackType
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, TypeVar, Uni
 from ._native import lib
 from .async_scanning import AsyncScan
 from .batch import Batch
-from .errors import ClosedError, InvalidHandleError
+from .errors import BusyError, ClosedError, InvalidHandleError
 from .locks import Lock, Session
 from .operations import Result
 from .ranges import Selection
@@ -51,6 +52,11 @@ class AsyncBatch(Batch):
     def _async_turn(self) -> asyncio.Lock:
         """Created in a coroutine, because Python 3.9 binds it to a loop at once."""
         return asyncio.Lock()
+
+    def _turn(self) -> contextlib.AbstractContextManager[None]:
+        if "_async_turn" in vars(self) and self._async_turn.locked():
+            raise BusyError("the batch is being flushed by a task", lib.CORERING_ERROR_BUSY)
+        return super()._turn()
 
     async def aflush(self) -> int:
         """Like `flush`, without blocking the loop. Writes that are added meanwhile stay in the batch."""
