@@ -58,6 +58,8 @@ pub struct Leader {
     pub participant: OnceLock<Box<dyn Participant>>,
     grow: Event,
     pub(crate) is_split_blocked: AtomicBool,
+    /// When its thread was last seen to run, once the cluster has grown.
+    pub(crate) ran_at_ns: Mutex<Option<u64>>,
     pub(crate) split_refusal: Mutex<Option<String>>,
 }
 
@@ -75,6 +77,7 @@ impl Leader {
         Leader {
             group: local.group,
             is_split_blocked: AtomicBool::new(false),
+            ran_at_ns: Mutex::default(),
             split_refusal: Mutex::default(),
             term,
             client: engine.client(),
@@ -154,7 +157,8 @@ impl Groups {
             return or(orders, calls).await;
         }
         let transactions = or(self.finish_transactions(leader, &**executor), self.recover(leader, drafts, &**executor));
-        or(or(orders, calls), or(transactions, self.keep_guests(leader, &**executor))).await
+        let upkeep = or(self.keep_guests(leader, &**executor), self.show_progress(leader, &**executor));
+        or(or(orders, calls), or(transactions, upkeep)).await
     }
 
     /// Whether a member responds, and has what was committed a moment ago.
