@@ -50,6 +50,8 @@ pub struct InteractiveTx {
     /// Its reads and writes, in a cluster with several groups.
     pub span: Option<Box<corering_connect::groups::Span>>,
     registration: Option<Registration>,
+    /// The conflict that ended it between two commands. The next one reports it.
+    conflict: Option<CommandError>,
     /// The notifications to publish after the commit.
     notifications: Vec<Notification>,
     /// Those of each deferred call. They are known once the commit has run it.
@@ -68,6 +70,7 @@ impl InteractiveTx {
 
     /// The engine's transaction. Fails if it has ended or must be rolled back.
     pub fn check_open(&mut self) -> Result<&mut Transaction, CommandError> {
+        self.conflict.take().map_or(Ok(()), Err)?;
         if let Some(registration) = &self.registration
             && registration.shared.transactions.is_aborted(registration.id)
         {
@@ -210,6 +213,7 @@ impl Transactions {
             isolation,
             options,
             registration,
+            conflict: None,
             notifications,
             call_notifications: Vec::new(),
             span: None,
@@ -304,8 +308,11 @@ impl Transactions {
     pub fn expire(&self) {
         let ids: Vec<TransactionId> = self.0.borrow().open.iter().map(InteractiveTx::id).collect();
         for id in ids {
-            // The client gets this error at its next command.
-            let _ = self.with(id, |tx| tx.check_open().map(drop));
+            // Clients retry after a conflict. For the other causes, their next command gets NOTX.
+            let _ = self.with(id, |tx| {
+                tx.conflict = tx.check_open().err().filter(|error| error.as_bytes().starts_with(b"CONFLICT "));
+                Ok(())
+            });
         }
     }
 

@@ -228,6 +228,13 @@ fn an_older_transaction_wounds_a_younger_one() {
     old.ok(&format!("TX.SET {first} k 1"));
     assert!(old.integer(&format!("TX.COMMIT {first}")) > 0);
     assert_eq!(info_counter(&mut old, "transactions_aborted_wounded"), 1);
+
+    let (first, second) = (begin(&mut old, ""), begin(&mut young, ""));
+    young.cmd(&format!("TX.GETFORUPDATE {second} k"));
+    old.cmd(&format!("TX.GETFORUPDATE {first} k"));
+    until("the server has ended the idle one", || info_counter(&mut old, "transactions_open") == 1);
+    assert_error(&mut young, &format!("TX.COMMIT {second}"), "CONFLICT");
+    assert_error(&mut young, &format!("TX.COMMIT {second}"), "NOTX");
 }
 
 /// Neither a disconnected client nor an idle one leaves a transaction open.
