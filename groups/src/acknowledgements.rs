@@ -19,6 +19,8 @@ pub enum Unready {
     Behind,
     /// It has a damaged table, and so may be unable to lead.
     Damaged,
+    /// Its disk completes no write, although it may lack no entry.
+    HungDisk,
 }
 
 /// Times are by the monotonic clock, in nanoseconds.

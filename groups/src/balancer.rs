@@ -32,8 +32,8 @@ pub(crate) struct Balancer {
     recent: Vec<(Order, u64)>,
     /// The splits that an operator has asked for.
     requested: Vec<SlotRange>,
-    /// When a member of the root group was first seen.
-    first_seen_ns: BTreeMap<NodeId, u64>,
+    /// When a member of the root group last reported with a working disk, or else was first seen.
+    worked_at_ns: BTreeMap<NodeId, u64>,
     load: LoadMeter,
 }
 
@@ -83,11 +83,14 @@ impl Groups {
             let mut members = view.groups.values().map(|group| &group.members);
             members.any(|it| it.voters.len() < policy.replicas && it.learners.contains(node))
         });
-        let first_seen_ns = &mut self.balancer.lock().first_seen_ns;
+        let hung = self.nodes_with_hung_disks();
+        let worked_at_ns = &mut self.balancer.lock().worked_at_ns;
         let nodes = members.iter().map(|member| {
-            let (seen_ns, report) = (*first_seen_ns.entry(member.node).or_insert(now_ns), view.nodes.get(&member.node));
-            let silent_ns = now_ns.saturating_sub(report.map_or(0, |(_, at_ns)| *at_ns).max(seen_ns));
-            let state = match self.is_reporting(view, member.node) {
+            let (at_ns, report) = (worked_at_ns.entry(member.node).or_insert(now_ns), view.nodes.get(&member.node));
+            let is_hung = hung.contains(&member.node);
+            *at_ns = report.filter(|_| !is_hung).map_or(0, |(_, at_ns)| *at_ns).max(*at_ns);
+            let silent_ns = now_ns.saturating_sub(*at_ns);
+            let state = match self.is_reporting(view, member.node) && !is_hung {
                 _ if !self.env.may_hold_data(member) => NodeState::Leaving,
                 true => NodeState::Active,
                 false if u128::from(silent_ns) > policy.rebuild_after.as_nanos() => NodeState::Leaving,
@@ -219,11 +222,12 @@ impl Groups {
         let (view, now_ns) = (self.view(), self.now_ns());
         let layout = self.layout(&view);
         let is_recent = |at_ns: u64| now_ns - at_ns < ORDER_TIMEOUT * self.failover_ns();
+        let hung = self.nodes_with_hung_disks();
         let in_force = {
             let mut balancer = self.balancer.lock();
             balancer.requested.retain(|slots| view.groups.values().any(|group| group.slots == *slots));
             balancer.recent.retain(|(_, at_ns)| is_recent(*at_ns));
-            let is_up = |node: &NodeId| self.is_reporting(&view, *node);
+            let is_up = |node: &NodeId| self.is_reporting(&view, *node) && !hung.contains(node);
             balancer.orders.retain(|(order, at_ns)| stays_in_force(&view, &layout, *order, is_recent(*at_ns), is_up));
             balancer.orders()
         };

@@ -28,8 +28,8 @@ pub enum Canary {
     CaptureChangedPrepared,
     /// A leader stays although it cannot reach a running node.
     LeadAtBrokenLink,
-    /// A replica keeps its leadership although it has long ceased to serve.
-    LeadWithoutServing,
+    /// Only the writes of a Raft log show that a disk hangs.
+    SkipDiskProbe,
     /// Law 27: the simulated client takes the snapshots of the groups while they serve.
     #[cfg(test)]
     SnapshotWithoutPause,

@@ -7,7 +7,7 @@ use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
 
 use crate::links::Link;
-use crate::{GroupId, GroupView, Groups, LocalReplica, Unready, View};
+use crate::{GroupId, GroupView, Groups, LocalReplica, UNRESPONSIVE_AFTER, Unready, View};
 
 /// A replica resumes writes at three spare log segments, and reports do not deduct its next flush.
 const SPARE_SEGMENTS_MIN: u64 = 6;
@@ -18,6 +18,8 @@ pub struct GroupHealth {
     pub leader: Option<NodeId>,
     /// It has no known leader, but a voter that runs behind a broken link may be that.
     pub may_have_unheard_leader: bool,
+    /// Its leader runs, but too many of its voters store no entries.
+    pub are_writes_stopped: bool,
     /// The number of further voters that can fail without loss of quorum.
     pub spare_voters: usize,
     /// Fewer voters work than `replicas` asks for.
@@ -31,10 +33,12 @@ pub fn superseded_voters(members: &[Member]) -> impl Iterator<Item = &Member> {
 }
 
 impl LocalReplica {
-    /// The replicas on which the group cannot rely; a follower knows only the damaged ones. Must be called regularly.
+    /// The replicas on which the group cannot rely; a follower knows only of damage, and of its own disk.
+    /// Must be called regularly.
     pub fn unready(&self, status: &RaftStatus) -> Vec<(ReplicaId, Unready)> {
         let mut unready = self.acknowledgements.lock().unready(status, self.host.clock().monotonic_ns());
         unready.extend(self.monitor.damaged(status).into_iter().map(|id| (id, Unready::Damaged)));
+        unready.extend(self.raft.hung_disks().into_iter().map(|id| (id, Unready::HungDisk)));
         unready
     }
 
@@ -61,11 +65,18 @@ impl Groups {
         damaged.map(|replica| replica.group).collect()
     }
 
+    /// The running nodes whose disks hang. Only the root group's leader knows of others than itself.
+    pub fn nodes_with_hung_disks(&self) -> Vec<NodeId> {
+        let (status, hung) = (self.root.raft.status(), self.root.raft.hung_disks());
+        let is_silent = |id| status.since_last_contact.iter().any(|it| it.0 == id && it.1 > UNRESPONSIVE_AFTER);
+        status.members.iter().filter(|it| hung.contains(&it.id) && !is_silent(it.id)).map(|it| it.node).collect()
+    }
+
     /// Covers all slots, in order. The `unreachable` nodes count as silent at once.
     pub fn health(&self, view: &View, unreachable: &[NodeId]) -> Vec<GroupHealth> {
         let is_up = |node| self.is_reporting(view, node) && !unreachable.contains(&node);
         if self.is_grown() {
-            assess_all(view, self.policy(view).replicas, &is_up, &self.broken_links())
+            assess_all(view, self.policy(view).replicas, &is_up, &self.broken_links(), &self.nodes_with_hung_disks())
         } else {
             Vec::new()
         }
@@ -79,14 +90,21 @@ impl Groups {
     }
 }
 
-fn assess_all(view: &View, replicas: usize, is_up: &dyn Fn(NodeId) -> bool, broken: &[Link]) -> Vec<GroupHealth> {
-    let mut all = Vec::from_iter(view.groups.values().map(|group| assess(view, group, replicas, is_up, broken)));
+fn assess_all(
+    view: &View,
+    replicas: usize,
+    is_up: &dyn Fn(NodeId) -> bool,
+    broken: &[Link],
+    hung: &[NodeId],
+) -> Vec<GroupHealth> {
+    let mut all = Vec::from_iter(view.groups.values().map(|group| assess(view, group, replicas, is_up, broken, hung)));
     all.extend(view.slot_map().gaps().map(|slots| {
         let problems = vec!["no running node reports a replica".to_owned()];
         GroupHealth {
             slots,
             leader: None,
             may_have_unheard_leader: false,
+            are_writes_stopped: false,
             spare_voters: 0,
             is_under_replicated: true,
             problems,
@@ -102,12 +120,14 @@ fn assess(
     replicas: usize,
     is_up: &dyn Fn(NodeId) -> bool,
     broken: &[Link],
+    hung: &[NodeId],
 ) -> GroupHealth {
     let (id, voters) = (GroupId::of(group.slots), &group.members.voters);
     let is_cut_off = |node: &NodeId| !is_up(*node) && broken.iter().any(|(_, unheard)| unheard == node);
     let problem = |node: &NodeId| match *node {
         node if is_cut_off(&node) => Some(format!("node {node} runs behind a broken link")),
         node if !is_up(node) => Some(format!("node {node} is silent")),
+        node if hung.contains(&node) => Some(format!("the disk of node {node} hangs")),
         node if view.replica(node, id).is_none() => Some(format!("node {node} runs no replica")),
         node if group.members.unready.contains(&node) => Some(format!("the replica on node {node} is not ready")),
         node if broken.contains(&(node, node)) => Some(format!("node {node} accepts no connections")),
@@ -130,10 +150,17 @@ fn assess(
     let leader = group.leader.filter(|node| is_up(*node));
     let spare_voters = leader.map_or(0, |_| working.saturating_sub(voters.len() / 2 + 1));
     let may_have_unheard_leader = leader.is_none() && voters.iter().any(is_cut_off);
+    // A voter that is new or damaged is not ready either, but does store entries.
+    let stores_nothing = |node: &&NodeId| {
+        let is_cut_from_leader =
+            broken.iter().any(|(one, other)| [(*one, Some(*other)), (*other, Some(*one))].contains(&(**node, leader)));
+        group.members.unready.contains(node) && (!is_up(**node) || hung.contains(node) || is_cut_from_leader)
+    };
     GroupHealth {
         slots: group.slots,
         leader,
         may_have_unheard_leader,
+        are_writes_stopped: leader.is_some() && 2 * voters.iter().filter(stores_nothing).count() >= voters.len(),
         spare_voters,
         is_under_replicated: working < replicas,
         problems,
@@ -172,11 +199,11 @@ mod tests {
                 };
                 view.record(NodeId(node), NodeReport { replicas: vec![replica], ..NodeReport::default() }, 0);
             }
-            let [known, gap] = &assess_all(&view, 3, &|node| node.0 < up, &[])[..] else { panic!() };
+            let [known, gap] = &assess_all(&view, 3, &|node| node.0 < up, &[], &[])[..] else { panic!() };
             assert_eq!((known.problems.concat().as_str(), known.spare_voters), (problem, problem.is_empty().into()));
             assert_eq!((known.is_under_replicated, gap.slots, gap.leader), (!problem.is_empty(), unknown, None));
             for (broken, may_lead) in [(vec![], false), (vec![(NodeId(1), NodeId(0))], true)] {
-                let unheard = &assess_all(&view, 3, &|node| node.0 > 0, &broken)[0];
+                let unheard = &assess_all(&view, 3, &|node| node.0 > 0, &broken, &[])[0];
                 assert_eq!((unheard.leader, unheard.may_have_unheard_leader), (None, may_lead));
                 assert_eq!(unheard.problems[0] == "node 0 runs behind a broken link", may_lead);
             }

@@ -273,7 +273,8 @@ impl Groups {
     /// [`Ended::Stopped`] means that the node is stopping, or that the replica was removed.
     async fn run_replica(&self, group: GroupId, executor: &Rc<dyn Executor>) -> Result<(Ended, ReplicaId)> {
         let peers = Arc::new(GroupTransport { group, peers: Arc::clone(&self.peers) });
-        let (local, tasks) = LocalReplica::load(group, self.env.host(group)?, peers, self.config.raft)?;
+        let disk_probe = Arc::clone(&self.root.disk_probe);
+        let (local, tasks) = LocalReplica::load(group, self.env.host(group)?, peers, self.config.raft, disk_probe)?;
         let (_keeps_running, released) = pending::<()>(None);
         let (env, replica, mut pause) = (Arc::clone(&self.env), Arc::clone(&local), self.tick() / 8);
         let main: ShardMain = Box::new(move |executor| {

@@ -58,8 +58,6 @@ pub struct Leader {
     pub participant: OnceLock<Box<dyn Participant>>,
     grow: Event,
     pub(crate) is_split_blocked: AtomicBool,
-    /// When its thread was last seen to run, once the cluster has grown.
-    pub(crate) ran_at_ns: Mutex<Option<u64>>,
     pub(crate) split_refusal: Mutex<Option<String>>,
 }
 
@@ -77,7 +75,6 @@ impl Leader {
         Leader {
             group: local.group,
             is_split_blocked: AtomicBool::new(false),
-            ran_at_ns: Mutex::default(),
             split_refusal: Mutex::default(),
             term,
             client: engine.client(),
@@ -157,8 +154,7 @@ impl Groups {
             return or(orders, calls).await;
         }
         let transactions = or(self.finish_transactions(leader, &**executor), self.recover(leader, drafts, &**executor));
-        let upkeep = or(self.keep_guests(leader, &**executor), self.show_progress(leader, &**executor));
-        or(or(orders, calls), or(transactions, upkeep)).await
+        or(or(orders, calls), or(transactions, self.keep_guests(leader, &**executor))).await
     }
 
     /// Whether a member responds, and has what was committed a moment ago.
@@ -285,7 +281,9 @@ impl Groups {
             }
             let cleaned = without_strays(&status.members, order, self.config.replicas);
             stray_ticks = if cleaned.is_some() { stray_ticks + 1 } else { 0 };
-            let step = order.and_then(|order| next_step(&status, order, |it| self.is_caught_up(&status, recent, it)));
+            let hung = leader.raft.hung_disks();
+            let is_fit = |member: &Member| self.is_caught_up(&status, recent, member) && !hung.contains(&member.id);
+            let step = order.and_then(|order| next_step(&status, order, is_fit));
             match step.or(cleaned.filter(|_| stray_ticks > STRAY_TICKS).map(Step::Change)) {
                 Some(Step::Transfer(to)) => return Resignation::Transfer(Some(to)),
                 // If Raft rejects it, the next round tries again.

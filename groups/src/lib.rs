@@ -37,7 +37,6 @@ mod run_ahead;
 mod simulation;
 mod slot_map;
 mod snapshots;
-mod stalls;
 mod stream;
 mod tasks;
 mod view;

@@ -25,7 +25,6 @@ use crate::frames::{Frame, Message};
 use crate::hosting::{self, Hosted};
 use crate::links::Links;
 use crate::report::{NodeReport, Obstacles, Order};
-use crate::stalls::Stalls;
 use crate::stream::Streams;
 use crate::{GroupId, Leader, LocalReplica, SlotMap, View};
 
@@ -295,13 +294,12 @@ impl Groups {
         }
         let mut sent =
             NodeReport { run: self.root.host.random_u64(), zone: self.config.zone.clone(), ..NodeReport::default() };
-        let (mut due_ns, mut sent_obstacles, mut stalls) = (0, Obstacles::default(), Stalls::default());
+        let (mut due_ns, mut sent_obstacles) = (0, Obstacles::default());
         loop {
             self.start_replicas();
             let members = self.root.raft.status().members;
             self.forget_absent_nodes(&members);
             self.note_unheard_nodes();
-            stalls.check(&self);
             if self.root.leader().is_some() {
                 self.balance();
             } else {

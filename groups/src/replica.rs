@@ -9,7 +9,9 @@ use std::sync::atomic::Ordering;
 use corering_engine::event::Event;
 use corering_engine::raft::format::peer::Frame as RaftFrame;
 use corering_engine::raft::protocol::Message;
-use corering_engine::raft::{LogId, LogIndex, RaftError, RaftGroup as _, RaftNode, RaftOptions, RaftTasks, Term};
+use corering_engine::raft::{
+    DiskProbe, LogId, LogIndex, RaftError, RaftGroup as _, RaftNode, RaftOptions, RaftTasks, Term,
+};
 use corering_engine::replication::format::split::{ChildVoter, Split, SplitEntry};
 use corering_engine::replication::{
     Followed, HealthMonitor, Leadership, Promotion, Replica, ReplicaReads, last_entry, stored_slots,
@@ -37,6 +39,8 @@ pub struct LocalReplica {
     /// A quarantined replica has heard from a leader that knows this node under another replica id.
     is_superseded: Event,
     pub(crate) host: Arc<dyn Host>,
+    /// Shared by all replicas on this node.
+    pub(crate) disk_probe: Arc<DiskProbe>,
     pub(crate) acknowledgements: Mutex<Acknowledgements>,
     state: Mutex<ReplicaState>,
 }
@@ -55,7 +59,7 @@ pub enum Ended {
 }
 
 impl LocalReplica {
-    /// Starts the Raft node on `executor`, whose thread must have no long-running work.
+    /// Starts the node's first Raft node and its disk probe on `executor`, whose thread must have no long-running work.
     pub fn open(
         group: GroupId,
         host: Arc<dyn Host>,
@@ -63,8 +67,11 @@ impl LocalReplica {
         executor: &Rc<dyn Executor>,
         options: RaftOptions,
     ) -> Result<Arc<LocalReplica>> {
-        let (local, tasks) = LocalReplica::load(group, host, peers, options)?;
+        let (local, tasks) = LocalReplica::load(group, host, peers, options, Arc::default())?;
         local.start(tasks, executor);
+        if !planted(Canary::SkipDiskProbe) {
+            local.disk_probe.start(&*local.host, executor);
+        }
         Ok(local)
     }
 
@@ -79,8 +86,10 @@ impl LocalReplica {
         host: Arc<dyn Host>,
         peers: Arc<dyn PeerTransport>,
         options: RaftOptions,
+        disk_probe: Arc<DiskProbe>,
     ) -> Result<(Arc<LocalReplica>, RaftTasks)> {
         let (raft, tasks) = RaftNode::load(&host, Arc::clone(&peers), options)?;
+        raft.use_disk_probe(Arc::clone(&disk_probe));
         let raft = Arc::new(raft);
         // The tables of a quarantined replica are not opened, and may be unreadable.
         let slots = stored_slots(&host.fs()).or_else(|error| raft.quarantine_cause().map(|_| None).ok_or(error))?;
@@ -88,10 +97,19 @@ impl LocalReplica {
         let monitor = HealthMonitor::new(&host, Arc::clone(&raft) as _, peers, options);
         let state = Mutex::new(ReplicaState { slots, client: None, leader: None });
         let (stop, is_superseded, acknowledgements) = Default::default();
-        Ok((
-            Arc::new(LocalReplica { group, raft, reads, monitor, stop, is_superseded, host, acknowledgements, state }),
-            tasks,
-        ))
+        let local = LocalReplica {
+            group,
+            raft,
+            reads,
+            monitor,
+            stop,
+            is_superseded,
+            host,
+            disk_probe,
+            acknowledgements,
+            state,
+        };
+        Ok((Arc::new(local), tasks))
     }
 
     pub fn on_frame(&self, frame: &ReceivedFrame) {

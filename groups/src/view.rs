@@ -90,7 +90,7 @@ impl View {
         self.nodes.get(&node)?.0.replicas.iter().find(|replica| GroupId::of(replica.slots) == group)
     }
 
-    /// A hung disk shows only in the groups that are written to, but affects all on its node.
+    /// A slow disk shows only in the groups that are written to, but affects all on its node.
     pub fn has_unready_voter(&self, node: NodeId) -> bool {
         self.groups.values().any(|group| group.leader.is_some() && group.members.unready.contains(&node))
     }

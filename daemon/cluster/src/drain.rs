@@ -29,7 +29,9 @@ fn with_drained(member: &Member, is_drained: bool) -> Member {
 fn plan_drain(members: &Members, caught_up: &[ReplicaId], target: &Member) -> Result<Members, String> {
     let number = target.node;
     if !caught_up.contains(&target.id) {
-        return Err(format!("node {number} is unresponsive or lagging: the quorum does not depend on it"));
+        return Err(format!(
+            "node {number} is unresponsive or lagging, so it cannot be drained: see `corering cluster`"
+        ));
     }
     let stays = |member: &Member| member.id != target.id && caught_up.contains(&member.id) && !is_drained(member);
     let is_spare = |member: &&Member| target.is_voter && !member.is_voter && may_vote(member) && stays(member);
@@ -60,8 +62,9 @@ fn plan_drain(members: &Members, caught_up: &[ReplicaId], target: &Member) -> Re
 pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let (status, mut caught_up) = members::await_caught_up(node)?;
     let target = members::find(&status, name).map_err(Refusal::Refused)?;
-    // A full disk keeps a learner behind for good, and draining moves its replicas away.
-    let is_behind = !target.is_voter && !caught_up.contains(&target.id) && !members::is_unresponsive(&status, target);
+    // A full or hung disk keeps a node behind for good, and draining moves its replicas away.
+    let stays_behind = !target.is_voter || node.root_group.hung_disks().contains(&target.id);
+    let is_behind = stays_behind && !caught_up.contains(&target.id) && !members::is_unresponsive(&status, target);
     caught_up.extend(is_behind.then_some(target.id));
     if node.root_group.feature_level() < FeatureLevel::RAFT_RS {
         // No vote can move to a spare during the upgrade.
@@ -81,8 +84,7 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
         })?;
     }
     if target.id == status.id {
-        let successor =
-            leadership_transfer::best_successor(&status, node.failover).filter(|successor| !is_drained(successor));
+        let successor = leadership_transfer::best_successor(node, &status).filter(|successor| !is_drained(successor));
         let successor = successor
             .ok_or_else(|| Refusal::Refused(format!("no other node can take over leadership from node {number}")))?;
         leadership_transfer::run(node, successor.id);
@@ -101,11 +103,11 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
         None if target.is_voter => {
             " No node can replace it as a voter: do not stop another node until it is back.".to_owned()
         }
-        None if is_behind => format!(" It is behind, so a restart may not end the drain; `resume {number}` does."),
         None => String::new(),
     };
+    let end = is_behind.then(|| format!(" It is behind, so a restart may not end the drain; `resume {number}` does."));
     tracing::info!("node {number} is drained");
-    Ok(format!("Node {number} is drained and may be stopped.{vote}"))
+    Ok(format!("Node {number} is drained and may be stopped.{vote}{}", end.unwrap_or_default()))
 }
 
 /// Cancels the drain of a node without a restart.
@@ -131,7 +133,7 @@ pub fn step_down_if_drained(node: &Arc<Node>) {
     let status = node.root_group.status();
     if members::leader(&status).is_some_and(|leader| leader.id == status.id && is_drained(leader))
         && let Some(successor) =
-            leadership_transfer::best_successor(&status, node.failover).filter(|successor| !is_drained(successor))
+            leadership_transfer::best_successor(node, &status).filter(|successor| !is_drained(successor))
         && let Err(reason) = leadership_transfer::start(node, successor.id)
     {
         tracing::warn!("this node is drained but remains the leader: {reason}");

@@ -20,16 +20,17 @@ pub const ALREADY_THE_LEADER: &str = "that node is already the leader";
 /// Finishes the running commands. The engine runs no others in this term.
 pub type ReleaseClients = Box<dyn FnOnce() + Send>;
 
-/// The other voters that responded within half of `failover`. Raft transfers leadership to no other
-/// node.
-fn candidates(status: &RaftStatus, failover: Duration) -> impl Iterator<Item = &Member> {
+/// The other voters whose disks work, and that responded within half of `failover`, as Raft requires.
+fn candidates<'a>(node: &Node, status: &'a RaftStatus) -> impl Iterator<Item = &'a Member> + use<'a> {
+    let (failover, hung) = (node.failover, node.root_group.hung_disks());
     let is_responsive = move |id| members::since_last_contact(status, id).is_some_and(|time| time < failover / 2);
-    status.members.iter().filter(move |member| member.is_voter && member.id != status.id && is_responsive(member.id))
+    let voters = status.members.iter().filter(|member| member.is_voter && member.id != status.id);
+    voters.filter(move |member| is_responsive(member.id) && !hung.contains(&member.id))
 }
 
 /// The best candidate for leadership. A drained node is chosen only if there is no other.
-pub fn best_successor(status: &RaftStatus, failover: Duration) -> Option<&Member> {
-    candidates(status, failover).max_by_key(|member| {
+pub fn best_successor<'a>(node: &Node, status: &'a RaftStatus) -> Option<&'a Member> {
+    candidates(node, status).max_by_key(|member| {
         (
             !is_drained(member),
             members::match_index(status, member.id),
@@ -43,7 +44,7 @@ pub(super) fn successor_at_broken_link(node: &Node, status: &RaftStatus) -> Opti
     let own = members::own_member(status).filter(|own| status.leader == Some(own.id) && !node.groups.is_grown())?;
     let better = broken_links::better_leaders(own.node, &node.reached_peers(), Instant::now());
     let is_ready = |member: &Member| node.groups.root.unready(status).iter().all(|(id, _)| *id != member.id);
-    let mut able = better.iter().filter_map(|peer| candidates(status, node.failover).find(|it| it.node == *peer));
+    let mut able = better.iter().filter_map(|peer| candidates(node, status).find(|it| it.node == *peer));
     able.find(|member| !is_drained(member) && is_ready(member)).map(|member| member.id)
 }
 
@@ -60,7 +61,10 @@ pub fn start_by_name(node: &Arc<Node>, name: &str) -> Result<(), String> {
     if node.groups.root.monitor.damaged(&status).contains(&successor.id) {
         return Err(format!("node {} cannot become the leader: it has a damaged table", successor.node));
     }
-    if candidates(&status, node.failover).all(|other| other.id != successor.id) {
+    if node.groups.nodes_with_hung_disks().contains(&successor.node) {
+        return Err(format!("node {} cannot become the leader: its disk hangs", successor.node));
+    }
+    if candidates(node, &status).all(|other| other.id != successor.id) {
         return Err(format!("node {} cannot become the leader: it is not a voter or does not respond", successor.node));
     }
     start(node, successor.id)
@@ -97,6 +101,6 @@ pub fn run(node: &Node, successor: ReplicaId) {
         if current.term != status.term || current.leader != Some(current.id) {
             return;
         }
-        successor = best_successor(&current, node.failover).map(|member| member.id);
+        successor = best_successor(node, &current).map(|member| member.id);
     }
 }

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use corering_engine::raft::{LogId, LogIndex, Member, Members, RaftError, RaftGroup, RaftNode, RaftStatus, ReplicaId};
-use corering_groups::{UNRESPONSIVE_AFTER, superseded_voters};
+use corering_groups::{UNRESPONSIVE_AFTER, Unready, superseded_voters};
 
 use super::node::Node;
 use super::node_info::{NodeInfo, is_drained};
@@ -65,8 +65,8 @@ pub fn await_committed(group: &RaftNode) -> Result<RaftStatus, String> {
     if is_same { Ok(status) } else { Err("the leader or the membership has just changed".to_owned()) }
 }
 
-/// Returns the replicas, including this one, that respond to this leader after the call and have
-/// all entries from before it.
+/// Returns the replicas, including this one, that respond to this leader after the call, have
+/// all entries from before it, and can store more.
 ///
 /// Waits for all of them, for at most one failover timeout. An earlier response is not enough,
 /// because that node may have just been stopped.
@@ -85,9 +85,10 @@ pub fn await_caught_up(node: &Node) -> Result<(RaftStatus, Vec<ReplicaId>), Refu
             since_last_contact(&status, id).is_some_and(|time| time < waited)
                 && match_index(&status, id) >= Some(initial.log_range.1)
         };
-        let ids = status.members.iter().map(|member| member.id);
-        let caught_up: Vec<ReplicaId> = ids.filter(|id| *id == status.id || is_caught_up(*id)).collect();
-        if timed_out || is_committed && caught_up.len() == status.members.len() {
+        let hung = node.root_group.hung_disks();
+        let ids = status.members.iter().map(|member| member.id).filter(|id| !hung.contains(id));
+        let caught_up: Vec<ReplicaId> = ids.clone().filter(|id| *id == status.id || is_caught_up(*id)).collect();
+        if timed_out || is_committed && caught_up.len() == ids.count() {
             return Ok((status, caught_up));
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -226,6 +227,16 @@ pub fn discount_rebuilt_voters(status: &mut RaftStatus, transfers: &[TransferRep
     gone.iter().map(discount).collect()
 }
 
+/// Says so if this leader commits nothing, although a quorum may answer its heartbeats.
+pub fn describe_stopped_writes(status: &RaftStatus, unready: &[(ReplicaId, Unready)]) -> Option<String> {
+    let voters = || status.members.iter().filter(|member| member.is_voter);
+    let is_storing = |voter: &&Member| unready.iter().all(|(id, why)| *id != voter.id || *why == Unready::Damaged);
+    let (storing, all) = (voters().filter(is_storing).count(), voters().count());
+    (status.leader == Some(status.id) && 2 * storing <= all).then(|| {
+        format!("writes have stopped: they need {} of the {all} voters, but only {storing} can store them", all / 2 + 1)
+    })
+}
+
 /// Describes the quorum that an election needs.
 pub fn describe_quorum(status: &RaftStatus) -> String {
     let voters = status.members.iter().filter(|member| member.is_voter).count();
@@ -258,7 +269,8 @@ fn advice(status: &RaftStatus, transfers: usize, unresponsive: usize, spare: usi
         (1, _) => "one voter: writes stop if it fails; with three nodes, any one can fail".to_owned(),
         (2, _) => "two voters: writes stop if either fails; with three nodes, any one can fail".to_owned(),
         (voters, _) if unresponsive > 0 => match spare {
-            0 => "a voter is unresponsive: writes stop if another one fails".to_owned(),
+            0 if unresponsive == 1 => "a voter is unresponsive: writes stop if another one fails".to_owned(),
+            0 => format!("{unresponsive} of {voters} voters are unresponsive: writes stop if another one fails"),
             more => {
                 format!("{unresponsive} of {voters} voters unresponsive; {more} more can fail without loss of quorum")
             }
@@ -324,6 +336,22 @@ mod tests {
             report(&status, Vec::new(), Vec::new()).advice,
             "a voter is unresponsive: writes stop if another one fails"
         );
+    }
+
+    #[test]
+    fn writes_have_stopped_if_no_quorum_stores_entries() {
+        use Unready::{Behind, Damaged, HungDisk, Silent};
+        let status = status(&[(1, true, 0), (2, true, 9), (3, true, 9), (4, false, 9)]);
+        for (unready, are_stopped) in [
+            (&[(2, Silent), (4, HungDisk)][..], false),
+            (&[(2, Behind), (2, HungDisk)], false),
+            (&[(2, Silent), (3, Damaged)], false),
+            (&[(2, Silent), (3, HungDisk)], true),
+            (&[(2, Behind), (3, Behind)], true),
+        ] {
+            let unready = Vec::from_iter(unready.iter().map(|(id, why)| (ReplicaId(*id), *why)));
+            assert_eq!(describe_stopped_writes(&status, &unready).is_some(), are_stopped, "{unready:?}");
+        }
     }
 
     #[test]

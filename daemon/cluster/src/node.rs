@@ -429,18 +429,21 @@ impl Cluster for Node {
         });
         let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::Unreachable);
         let (unready, mut behind) = (self.groups.root.unready(&status), Vec::new());
+        let (stopped, hung) =
+            (members::describe_stopped_writes(&status, &unready), self.groups.nodes_with_hung_disks());
         for member in status.members.clone() {
             let is = |state| unready.contains(&(member.id, state));
             if is(Unready::Silent) || unreachable.clone().any(|(node, _)| *node == member.node) {
                 members::mark_unresponsive(&mut status, member.id);
-            } else if is(Unready::Behind) && member.is_voter {
+            } else if is(Unready::Behind) && member.is_voter && !hung.contains(&member.node) {
                 behind.push(member.node.0);
             }
         }
         let slow = behind
             .iter()
             .map(|node| format!("node {node} is more than {UNRESPONSIVE_AFTER:?} behind in storing its log"));
-        let mut weak = Vec::from_iter(slow);
+        let mut weak = Vec::from_iter(slow.chain(hung.iter().map(|node| format!("the disk of node {node} hangs"))));
+        behind.extend(hung.iter().map(|node| node.0));
         let damaged = Vec::from_iter(status.members.iter().filter(|it| unready.contains(&(it.id, Unready::Damaged))));
         let has_damaged_voter = damaged.iter().any(|member| member.is_voter);
         for Member { node, is_voter, .. } in damaged {
@@ -471,6 +474,8 @@ impl Cluster for Node {
             let cause = if has_damaged_voter { "not all voters are intact" } else { "a link between voters is broken" };
             report.advice = format!("{cause}; {} of them can fail", report.spare_voters);
         }
+        report.are_writes_stopped = stopped.is_some();
+        report.advice = stopped.unwrap_or(report.advice);
         if quarantine.is_some() {
             // The member list still counts it as a voter.
             report

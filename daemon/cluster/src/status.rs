@@ -85,7 +85,9 @@ pub struct ClusterReport {
     pub advice: String,
     /// At the leader: how many further voters can fail, in the weakest group.
     pub spare_voters: usize,
-    /// The numbers of the nodes with a voter on which its group cannot rely.
+    /// At the leader: some group has a leader, but no quorum that stores entries.
+    pub are_writes_stopped: bool,
+    /// The numbers of the nodes with a hung disk, or with a voter on which its group cannot rely.
     pub unready: Vec<u16>,
     pub transfers: Vec<TransferReport>,
     /// The numbers of the nodes that this one cannot reach.

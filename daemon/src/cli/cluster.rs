@@ -131,7 +131,7 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             exit::print(format_args!("{}", format_status_table(&status)))?;
             let down = "CLUSTERDOWN this node reaches no leader; the table shows its local view";
             if is_from_leader(&status) || leader(&status).is_some_and(|leader| !is_unreachable(&status, leader)) {
-                super::cluster_groups::check_leaders(&status)
+                super::cluster_groups::check_quorums(&status)
             } else {
                 Err(Failure::usage(down))
             }

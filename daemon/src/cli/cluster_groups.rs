@@ -81,25 +81,27 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<(), F
     ))
 }
 
-/// Returns the status once all groups have a leader, or after a moment.
+/// Returns the status once all groups can commit, or after a moment.
 pub fn await_status(matches: &ArgMatches) -> Result<Value, Failure> {
     let started = Instant::now();
     loop {
         let status = call(matches, &["CLUSTER", "STATUS"])?;
-        if check_leaders(&status).is_ok() || started.elapsed() > LEADER_WAIT {
+        if check_quorums(&status).is_ok() || started.elapsed() > LEADER_WAIT {
             return Ok(status);
         }
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
-pub fn check_leaders(status: &Value) -> Result<(), Failure> {
+pub fn check_quorums(status: &Value) -> Result<(), Failure> {
     let down = items(status, "groups").iter().filter(|group| *field(group, "leader") == Value::Null);
     let down = Vec::from_iter(down.map(|group| text(field(group, "group")))).join(", ");
-    if down.is_empty() {
-        Ok(())
-    } else {
+    if !down.is_empty() {
         Err(Failure::usage(format!("CLUSTERDOWN these groups have no leader: {down}")))
+    } else if *field(status, "writes_stopped") != Value::Null {
+        Err(Failure::usage("CLUSTERDOWN writes have stopped, because too few voters can store them"))
+    } else {
+        Ok(())
     }
 }
 

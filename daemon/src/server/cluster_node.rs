@@ -195,7 +195,7 @@ impl NodeLoop<'_> {
         let (group, failover) = (&self.node.root_group, self.node.failover);
         let status = group.status();
         if status.leader == Some(status.id) {
-            let Some(successor) = leadership_transfer::best_successor(&status, failover) else { return false };
+            let Some(successor) = leadership_transfer::best_successor(&self.node, &status) else { return false };
             self.threads.close_clients(failover);
             release_clients(&self.threads, &service.shared, failover);
             let _guard = self.node.operator_lock.lock();

@@ -5,6 +5,12 @@
 //! with a much faster disk, because shared storage slows down for all nodes at once.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::DiskProbe;
+
+/// What a replica with a hung disk reports as the duration of an append.
+pub const HUNG_WRITE_NS: u64 = u64::MAX;
 
 const MS: u64 = 1_000_000;
 /// A single write of this duration marks the disk as slow.
@@ -13,6 +19,9 @@ const STALL: u64 = 1_000 * MS;
 const SLOW_WRITE: u64 = 250 * MS;
 const SLOW_WRITES_MAX: usize = 3;
 const WINDOW: u64 = 10_000 * MS;
+/// A probe of this duration marks the disk as hung. If shared storage stops, the probes of all nodes
+/// have then waited for at least half as long, so none seems much faster.
+const HANG: u64 = 2_000 * MS;
 /// A writer round that also saves a vote or starts a segment takes about as long as this many
 /// appends.
 const APPENDS_PER_ROUND: u64 = 8;
@@ -34,6 +43,7 @@ pub struct DiskHealth {
     slow_writes: VecDeque<u64>,
     stalled_at: Option<u64>,
     write_ns: u64,
+    pub probe: Arc<DiskProbe>,
 }
 
 impl DiskHealth {
@@ -42,7 +52,7 @@ impl DiskHealth {
     }
 
     pub fn finish_write(&mut self, now: u64, kind: WriteKind) {
-        let estimate = self.write_ns(now);
+        let estimate = self.log_write_ns(now);
         let took = self.write_started_at.take().map_or(0, |write_started_at| now.saturating_sub(write_started_at));
         self.write_ns = match kind {
             WriteKind::OneBatch => took,
@@ -59,6 +69,18 @@ impl DiskHealth {
     /// The current duration of one append. Replicas compare this value, so it excludes the other
     /// work of a round.
     pub fn write_ns(&self, now: u64) -> u64 {
+        self.log_write_ns(now).max(self.probe.waited_ns(now) / APPENDS_PER_ROUND)
+    }
+
+    pub fn reported_write_ns(&self, now: u64) -> u64 {
+        if self.is_hung(now) { HUNG_WRITE_NS } else { self.write_ns(now) }
+    }
+
+    pub fn is_hung(&self, now: u64) -> bool {
+        self.probe.waited_ns(now) >= HANG
+    }
+
+    fn log_write_ns(&self, now: u64) -> u64 {
         self.write_ns.max(
             self.write_started_at
                 .map_or(0, |write_started_at| now.saturating_sub(write_started_at) / APPENDS_PER_ROUND),
@@ -75,10 +97,10 @@ impl DiskHealth {
         while self.slow_writes.front().is_some_and(|at| is_expired(*at)) {
             self.slow_writes.pop_front();
         }
-        self.stalled_at = self.stalled_at.filter(|at| !is_expired(*at));
-        let is_hung =
+        self.stalled_at = if self.is_hung(now) { Some(now) } else { self.stalled_at.filter(|at| !is_expired(*at)) };
+        let is_stalled =
             self.write_started_at.is_some_and(|write_started_at| now.saturating_sub(write_started_at) >= STALL);
-        is_hung || self.stalled_at.is_some() || self.slow_writes.len() >= SLOW_WRITES_MAX
+        is_stalled || self.stalled_at.is_some() || self.slow_writes.len() >= SLOW_WRITES_MAX
     }
 }
 
@@ -102,5 +124,22 @@ mod tests {
             !health.is_slow(40_999 * MS) && health.is_slow(41_000 * MS),
             "a write that has not returned counts as a stall"
         );
+    }
+
+    #[test]
+    fn a_probe_shows_the_hung_disk_of_an_idle_log() {
+        let [mut leader, follower] = [DiskHealth::default(), DiskHealth::default()];
+        let has_successor = |leader: &mut DiskHealth, at: u64| {
+            leader.is_slow(at * MS) && leader.is_much_slower_than(at * MS, follower.reported_write_ns(at * MS))
+        };
+        leader.probe.set_started_at(Some(0));
+        assert_eq!([1_999, 2_000].map(|at| has_successor(&mut leader, at)), [false, true]);
+        assert_eq!(leader.reported_write_ns(2_000 * MS), HUNG_WRITE_NS);
+
+        // Shared storage stops just after the follower's last probe.
+        follower.probe.set_started_at(Some(1_000 * MS));
+        assert!((2_000..20_000).all(|at| !has_successor(&mut leader, at)));
+        leader.probe.set_started_at(None);
+        assert_eq!(leader.reported_write_ns(20_000 * MS), 0);
     }
 }

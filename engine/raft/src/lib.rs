@@ -28,6 +28,7 @@
 #![deny(unsafe_code)]
 
 mod disk_health;
+mod disk_probe;
 mod entry_index;
 mod events;
 mod feature_level;
@@ -49,6 +50,7 @@ use corering_base::error::Error;
 use corering_runtime::peers::NodeId;
 use corering_runtime::{Clock, Executor, LocalFuture};
 
+pub use self::disk_probe::DiskProbe;
 pub use self::feature_level::FeatureLevel;
 pub use self::group_time::CLOCK_SKEW_MS_MAX;
 pub use self::node::{RaftNode, RaftOptions, RaftTasks};
@@ -315,8 +317,14 @@ pub trait RaftGroup: Send + Sync {
 
     /// Transfers leadership to the given replica, or to the most up-to-date one. The lease ends at
     /// once. [`RaftEvent::LostLeadership`] follows on success, and also if the target does not take
-    /// over within an election timeout; an ordinary election then follows.
+    /// over within an election timeout; an ordinary election then follows. A replica with a
+    /// [hung disk](RaftGroup::hung_disks) is chosen only if there is no other.
     fn transfer_leadership(&self, term: Term, to: Option<ReplicaId>) -> Result<(), RaftError>;
+
+    /// The replicas whose [`DiskProbe`] has waited for two seconds. Only a leader knows of others than itself.
+    fn hung_disks(&self) -> Vec<ReplicaId> {
+        Vec::new()
+    }
 
     /// Proposes a new membership as one atomic change. [`RaftEvent::MembersChanged`] reports its
     /// commit. Only one change may be in progress. Rejected unless the term and the members still

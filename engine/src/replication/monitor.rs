@@ -132,11 +132,11 @@ impl HealthMonitor {
         status.members.iter().filter(|member| disks.is_short(member)).map(|member| member.node).collect()
     }
 
-    /// The learners that must not be promoted, because they are damaged or would stop writes.
+    /// The learners that must not be promoted, because they are damaged, or their disks would stop writes.
     pub(super) fn unfit_to_vote(&self, status: &RaftStatus) -> Vec<ReplicaId> {
         let disks = Disks { status, reports: &self.reports(status) };
         let full = disks.ignored_learners().filter(|learner| disks.is_short(learner));
-        full.map(|learner| learner.id).chain(self.damaged(status)).collect()
+        full.map(|learner| learner.id).chain(self.damaged(status)).chain(self.group.hung_disks()).collect()
     }
 
     /// Whether every other replica that reports has a damaged table, so that none can provide a

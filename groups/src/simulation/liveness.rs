@@ -220,7 +220,85 @@ fn the_others_serve_after_a_node_with_a_hung_disk_has_resigned() {
         with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario);
     };
     for_each_seed(0..3, run);
-    finds(Bug::Own(Canary::LeadWithoutServing), "not served", 0..3, run);
+    finds(Bug::Own(Canary::SkipDiskProbe), "not served", 0..3, run);
+}
+
+/// A leader that waits for its superblock proposes nothing, just as an idle one.
+#[test]
+fn an_idle_node_with_a_hung_disk_loses_its_leaderships_and_gets_none_back() {
+    let run = |seed: u64| {
+        let scenario = |cluster: &Rc<Cluster>| {
+            if seed.is_multiple_of(2) {
+                cluster.split_into(GROUPS);
+                cluster.settle();
+            }
+            cluster.wait_until("the root group has a leader", || cluster.root_leader().is_some());
+            cluster.run_for(10 * FAILOVER);
+            let node = cluster.root_leader().unwrap().own_node().unwrap();
+            inject(cluster, Trouble::HungDisk, node, node);
+            cluster.run_for(Duration::from_secs(3) + 3 * FAILOVER);
+            let root = cluster.root_leader().filter(|root| root.own_node() != Some(node));
+            assert_eq!(root.expect("the node has kept its leadership").nodes_with_hung_disks(), [node]);
+
+            for other in cluster.node_ids().filter(|other| *other != node) {
+                let replicas = cluster.nodes.borrow()[&other].replicas();
+                for replica in replicas.iter().filter(|replica| replica.leader().is_some()) {
+                    let before = replica.raft.status();
+                    replica.raft.transfer_leadership(before.term, None).unwrap();
+                    // A transfer that times out takes longer. The balancer may already have undone this one.
+                    cluster.run_for(FAILOVER / 3);
+                    let after = replica.raft.status();
+                    assert!(after.term > before.term && after.leader.is_some(), "{before:?}, then {after:?}");
+                }
+            }
+            cluster.run_for(10 * FAILOVER);
+            for group in cluster.root_leader().unwrap().health(&cluster.view(), &[]) {
+                assert!(group.leader.is_some_and(|leader| leader != node) && !group.are_writes_stopped, "{group:?}");
+                assert_eq!((group.spare_voters, group.problems), (0, vec![format!("the disk of node {node} hangs")]));
+            }
+        };
+        with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario);
+    };
+    for_each_seed(0..6, run);
+    finds(Bug::Own(Canary::SkipDiskProbe), "has kept its leadership", 0..2, run);
+}
+
+#[test]
+fn the_status_shows_that_a_hung_disk_and_a_dead_node_stop_writes() {
+    let scenario = |cluster: &Rc<Cluster>| {
+        cluster.split_into(GROUPS);
+        cluster.settle();
+        let root = cluster.root_leader().unwrap();
+        let [hung, dead] = [1, 2].map(|offset| NodeId((root.own_node().unwrap().0 + offset) % 3));
+        inject(cluster, Trouble::HungDisk, hung, hung);
+        cluster.run_for(Duration::from_secs(5));
+        cluster.crash(dead, CrashKind::Machine);
+        cluster.run_for(Duration::from_secs(3));
+        let health = root.health(&root.view(), &[]);
+        assert!(health.iter().all(|group| group.are_writes_stopped == group.leader.is_some()), "{health:?}");
+        assert!(health.iter().any(|group| group.are_writes_stopped), "{health:?}");
+    };
+    for_each_seed(0..3, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario));
+}
+
+#[test]
+fn the_replicas_on_a_disk_that_hangs_for_long_are_rebuilt_on_another_node() {
+    let scenario = |cluster: &Rc<Cluster>| {
+        cluster.split_into(GROUPS);
+        cluster.holders.lock().insert(3);
+        cluster.settle();
+        let node = NodeId(cluster.below(4) as u16);
+        assert!(cluster.view().replica_count(node) > 0);
+        inject(cluster, Trouble::HungDisk, node, node);
+        cluster.wait_until("all groups have three voters elsewhere", || {
+            let health = cluster.root_leader().map(|root| root.health(&root.view(), &[]));
+            cluster.view().replica_count(node) == 0
+                && health.is_some_and(|all| all.iter().all(|it| it.spare_voters > 0))
+        });
+    };
+    for_each_seed(0..3, |seed| {
+        with_cluster(seed, 4, Link::RELIABLE, |config| config.rebuild_after = 30 * FAILOVER, scenario)
+    });
 }
 
 #[test]

@@ -100,7 +100,7 @@ pub(super) fn inject(node: &Arc<Node>, fault: &Fault) {
         }
         FaultKind::TransferLeadership => {
             node.groups.resign_all();
-            leadership_transfer::best_successor(&status, node.failover)
+            leadership_transfer::best_successor(node, &status)
                 .ok_or_else(|| "no other node can take over leadership".to_owned())
                 .and_then(|successor| leadership_transfer::start(node, successor.id))
         }

@@ -75,26 +75,32 @@ pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups) {
     report.unready.dedup();
     let in_root_group = report.spare_voters;
     report.spare_voters = health.iter().map(|group| group.spare_voters).fold(in_root_group, usize::min);
+    if report.are_writes_stopped {
+        report.advice = format!("in the root group, {}", report.advice);
+    }
+    let is_group_stopped = health.iter().any(|group| group.are_writes_stopped);
     if let Some(weakest) = describe_weakest(&health) {
         if report.leader().is_none() {
             report.warnings.insert(0, weakest);
-        } else if report.totals.leaderless > 0 || report.spare_voters < in_root_group {
+        } else if report.totals.leaderless > 0 || is_group_stopped || report.spare_voters < in_root_group {
             report.advice = weakest;
         }
     }
+    report.are_writes_stopped |= is_group_stopped;
 }
 
 /// A sentence on the group that is closest to failure.
 pub(crate) fn describe_weakest(health: &[GroupHealth]) -> Option<String> {
-    let rank = |group: &&GroupHealth| (group.leader.is_some(), group.spare_voters);
+    let rank = |group: &&GroupHealth| (group.leader.is_some(), !group.are_writes_stopped, group.spare_voters);
     let weakest = health.iter().min_by_key(|group| (rank(group), group.may_have_unheard_leader))?;
     let state = match rank(&weakest) {
-        (false, _) if weakest.may_have_unheard_leader => {
+        (false, ..) if weakest.may_have_unheard_leader => {
             "has no leader that this node reaches, but other nodes may serve its keys".to_owned()
         }
-        (false, _) => "has no leader, so its keys are unavailable".to_owned(),
-        (true, 0) => "stops if another voter fails".to_owned(),
-        (true, spare) => format!("can lose {spare} of its voters"),
+        (false, ..) => "has no leader, so its keys are unavailable".to_owned(),
+        (true, false, _) => "has too few working voters, so its writes have stopped".to_owned(),
+        (true, true, 0) => "stops if another voter fails".to_owned(),
+        (true, true, spare) => format!("can lose {spare} of its voters"),
     };
     let causes = if weakest.problems.is_empty() { String::new() } else { format!(": {}", weakest.problems.join("; ")) };
     let alike = health.iter().filter(|group| rank(group) == rank(&weakest)).count();

@@ -84,7 +84,7 @@ pub fn status(session: &mut Session, _: Request<'_>) -> CommandResult {
 pub fn write_status(reply: &mut Reply<'_>, report: &ClusterReport) {
     let ClusterReport { own_id, nodes, advice, transfers, unreachable, unready, warnings, .. } = report;
     let integer = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
-    reply.map(8 + usize::from(!report.groups.is_empty()));
+    reply.map(8 + usize::from(!report.groups.is_empty()) + usize::from(report.are_writes_stopped));
     reply.bulk(b"nodes");
     reply.array(nodes.len());
     for node in nodes {
@@ -137,6 +137,10 @@ pub fn write_status(reply: &mut Reply<'_>, report: &ClusterReport) {
         reply.bulk(b"groups");
         reply.array(report.groups.len());
         report.groups.iter().for_each(|group| write_group(reply, group));
+    }
+    if report.are_writes_stopped {
+        reply.bulk(b"writes_stopped");
+        reply.integer(1);
     }
 }
 

@@ -35,8 +35,8 @@ use super::group_time::{ClockAgreement, ClockSamples, GroupTime, SAMPLE_WAIT_NS}
 use super::lease::Lease;
 use super::store::{RaftStore, RecoveredStore};
 use super::{
-    Algorithm, CommittedEntries, ENTRY_LEN_MAX, FeatureLevel, LogId, LogIndex, LogPin, Member, Members, RaftError,
-    RaftEvent, RaftGroup, RaftStatus, ReplicaId, Term,
+    Algorithm, CommittedEntries, DiskProbe, ENTRY_LEN_MAX, FeatureLevel, LogId, LogIndex, LogPin, Member, Members,
+    RaftError, RaftEvent, RaftGroup, RaftStatus, ReplicaId, Term,
 };
 use crate::format::member::MemberRecord;
 use crate::format::peer::{ClockReadings, Frame};
@@ -276,6 +276,11 @@ impl RaftNode {
         Ok((RaftNode { shared: Arc::clone(&shared) }, RaftTasks { shared, store }))
     }
 
+    /// Lets this replica notice a hung disk while it has no entry to write.
+    pub fn use_disk_probe(&self, probe: Arc<DiskProbe>) {
+        self.shared.state.lock().disk.probe = probe;
+    }
+
     /// Lets a new group elect its first leader without an election timeout. Must be repeated, since
     /// the other replicas may not run yet. Returns false once it has no effect.
     pub fn hasten_first_election(&self) -> bool {
@@ -464,7 +469,7 @@ impl NodeShared {
                 let carries_clocks = matches!(message, Message::Heartbeat { .. } | Message::HeartbeatReply { .. });
                 let clocks = if carries_clocks { self.clock.readings() } else { ClockReadings::default() };
                 let is_reply = matches!(message, Message::HeartbeatReply { .. });
-                let write_ns = if is_reply { state.disk.write_ns(self.clock.monotonic_ns()) } else { 0 };
+                let write_ns = if is_reply { state.disk.reported_write_ns(self.clock.monotonic_ns()) } else { 0 };
                 state.outbox.push((
                     node,
                     Frame {
@@ -663,7 +668,16 @@ impl RaftGroup for RaftNode {
     }
 
     fn transfer_leadership(&self, term: Term, to: Option<ReplicaId>) -> std::result::Result<(), RaftError> {
-        self.shared.update(|state, now| state.raft.transfer_leadership(now, term, to))
+        self.shared.update(|state, now| {
+            let hung = self.shared.hung_disks(state);
+            let is_healthy = |id| to.is_none_or(|to| to == id) && !hung.contains(&id);
+            let started = state.raft.transfer_leadership_among(now, term, is_healthy);
+            started.or_else(|_| state.raft.transfer_leadership(now, term, to))
+        })
+    }
+
+    fn hung_disks(&self) -> Vec<ReplicaId> {
+        self.shared.hung_disks(&self.shared.state.lock())
     }
 
     fn change_members(&self, seen: &RaftStatus, members: Members) -> std::result::Result<LogId, RaftError> {

@@ -5,6 +5,7 @@ use corering_runtime::Clock;
 use corering_runtime::peers::NodeId;
 
 use super::{NodeShared, NodeState};
+use crate::disk_health::HUNG_WRITE_NS;
 use crate::format::peer::Frame;
 use crate::protocol::{Message, Timeouts};
 use crate::{FeatureLevel, ReplicaId};
@@ -70,6 +71,15 @@ impl NodeShared {
             let (failover_ms, own_failover_ms) = (no_vote / 500_000, self.options.failover.as_millis());
             tracing::warn!(%node, failover_ms, own_failover_ms, "`failover` differs between nodes; leases use the shorter one");
         }
+    }
+
+    pub(super) fn hung_disks(&self, state: &NodeState) -> Vec<ReplicaId> {
+        let is_hung = |id: &ReplicaId| match state.peers.get(id) {
+            _ if *id == self.id => state.disk.is_hung(self.clock.monotonic_ns()),
+            Some(peer) => peer.write_ns == HUNG_WRITE_NS && state.raft.leader_term().is_some(),
+            None => false,
+        };
+        state.raft.config().members.iter().map(|member| member.id).filter(is_hung).collect()
     }
 
     /// A leader with a slow disk transfers leadership if a voter's disk is much faster.

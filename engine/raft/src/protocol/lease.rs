@@ -93,10 +93,20 @@ impl Consensus {
     }
 
     pub fn transfer_leadership(&mut self, now: u64, term: Term, to: Option<ReplicaId>) -> Result<(), RaftError> {
+        self.transfer_leadership_among(now, term, |id| to.is_none_or(|to| to == id))
+    }
+
+    /// Transfers leadership to the most up-to-date voter that is a candidate.
+    pub(crate) fn transfer_leadership_among(
+        &mut self,
+        now: u64,
+        term: Term,
+        is_candidate: impl Fn(ReplicaId) -> bool,
+    ) -> Result<(), RaftError> {
         let (config, id) = (self.config(), self.id());
         let leader_state = self.require_leader(term)?;
         let is_eligible = |(other, peer): &(&ReplicaId, &Follower)| {
-            to.is_none_or(|to| to == **other)
+            is_candidate(**other)
                 && config.is_voter(**other)
                 && self.quorum_config().is_voter(**other)
                 && peer.heard_at + self.timeouts.election_min > now
