@@ -8,6 +8,7 @@ use super::table::{self, CommandEntry};
 use crate::command::spec::CommandGroup;
 
 pub const REDACTED: &[u8] = config::REDACTED.as_bytes();
+const SESSION_SECRET_LEN: usize = 32;
 
 /// Returns the positions of the secret arguments, in ascending order.
 pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize> {
@@ -19,6 +20,14 @@ pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize
             |position: &usize| marks.iter().any(|(word, distance)| is_at(position.saturating_sub(*distance), word));
         (1..request.len()).filter(is_secret).collect()
     };
+    // A slip, such as a missing ID, puts a session's secret into another place.
+    let is_misplaced = |position: usize| request.arg(position).len() == SESSION_SECRET_LEN;
+    let of_session_option = || {
+        let is_after = |position: usize, distance| {
+            position > distance && request.arg(position - distance).eq_ignore_ascii_case(b"session")
+        };
+        (1..request.len()).filter(|at| is_after(*at, 2) || is_after(*at, 1) && is_misplaced(*at)).collect()
+    };
     match entry.full_name.as_str() {
         "auth" => (1..request.len()).collect(),
         "acl|setuser" => (2..request.len()).collect(),
@@ -27,17 +36,17 @@ pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize
         "config|set" => after(&config::SECRET_SETTINGS.map(|name| (name, 1))),
         // Redis's tools send these in subcommands that are refused here.
         "sentinel" => after(&[("auth-pass", 1), ("sentinel-pass", 1)]),
-        name if name.starts_with("session.") => vec![2],
+        name if name.starts_with("session.") => (1..request.len()).filter(|at| *at == 2 || is_misplaced(*at)).collect(),
         // The wrapped command may be one that they refuse.
         name if wrapper_len(name).is_some() => {
             let Some(start) = innermost_command(request) else { return Vec::new() };
             let wrapped = request.skip(start);
             match table::find_for_request(wrapped) {
                 Some(inner) => secret_positions(inner, wrapped).into_iter().map(|position| start + position).collect(),
-                None => after(&[("session", 2)]),
+                None => of_session_option(),
             }
         }
-        name if entry.command.group == CommandGroup::Lock || name.starts_with("key.") => after(&[("session", 2)]),
+        name if entry.command.group == CommandGroup::Lock || name.starts_with("key.") => of_session_option(),
         _ => Vec::new(),
     }
 }
@@ -98,6 +107,10 @@ mod tests {
         assert_eq!(hidden("COMMAND GETKEYS MIGRATE host 1 key 0 10 AUTH pw"), [9]);
         assert_eq!(hidden("COMMAND GETKEYSANDFLAGS ACL DRYRUN ada GUARD a 1 AUTH pw"), [9]);
         assert_eq!(hidden("SENTINEL SET mymaster auth-pass pw"), [4]);
+        let secret = "ab".repeat(16);
+        assert_eq!(hidden(&format!("LOCK.ACQUIRE name SESSION {secret}")), [3]);
+        assert_eq!(hidden(&format!("KEY.PUT key value SESSION {secret} 00ff")), [4, 5]);
+        assert_eq!(hidden(&format!("SESSION.USE {secret} 00ff")), [1, 2]);
         assert!(hidden("TX.CALL 1").is_empty());
         assert!(hidden("GET auth").is_empty());
     }
