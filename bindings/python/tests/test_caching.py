@@ -7,12 +7,14 @@ import collections
 import contextlib
 import dataclasses
 import datetime
+import functools
 import inspect
 import itertools
 import json
 import subprocess
 import sys
 import threading
+import warnings
 from pathlib import Path
 from typing import Any, Callable
 
@@ -128,6 +130,27 @@ def test_memoize_keys_depend_only_on_types_and_values(db: corering.Database) -> 
     assert db.cache(1).memoize()(plain)(1) == 2
     with pytest.warns(RuntimeWarning, match="all objects of its type; pass name="):
         db.cache(1).memoize()({}.get)
+
+
+def successor(n: int) -> int:
+    return n + 1
+
+
+def test_memoize_warns_of_a_wrapper_that_has_the_name_of_another_function(db: corering.Database) -> None:
+    def scaled(factor: int) -> Callable[[Callable[[int], int]], Callable[[int], int]]:
+        return lambda function: functools.wraps(function)(lambda n: factor * function(n))
+
+    with pytest.warns(RuntimeWarning, match="the function that it wraps; pass name="):
+        db.cache(1).memoize()(scaled(2)(successor))
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+
+        @db.cache(1).memoize()
+        @scaled(2)
+        def decorated(n: int) -> int:
+            return n
+
+        assert (decorated(3), db.cache(1).memoize(name="triple")(scaled(3)(successor))(1)) == (6, 6)
 
 
 def test_memoize_tells_the_functions_of_two_scripts_apart(tmp_path: Path) -> None:

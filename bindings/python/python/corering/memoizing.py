@@ -119,6 +119,13 @@ def _is_builtin_method(function: Callable[..., object]) -> bool:
     return inspect.isbuiltin(function) and owner is not None and not inspect.ismodule(owner) and not inspect.isclass(owner)
 
 
+def _is_variant(function: Callable[..., object]) -> bool:
+    """A wrapper with variables of its own has the name of a function that exists beside it, and so may other wrappers."""
+    inner = inspect.unwrap(function)
+    has_variables = inner is not function and len(getattr(function, "__closure__", None) or ()) > 1
+    return has_variables and getattr(inner, "__globals__", {}).get(function.__qualname__) is inner
+
+
 def _code_content(code: types.CodeType) -> tuple[object, ...]:
     constants = [_code_content(it) if isinstance(it, types.CodeType) else repr(it) if it is ... else it for it in code.co_consts]
     return code.co_code, code.co_names, constants
@@ -154,6 +161,8 @@ class Memoizer:
             raise TypeError(f"{function!r} has no unique name; pass name= to memoize")
         if self.name is None and _is_builtin_method(function):
             warn(f"{function!r} shares its cached results with that method of all objects of its type; pass name= to memoize")
+        if self.name is None and _is_variant(function):
+            warn(f"{function!r} shares its cached results with the function that it wraps; pass name= to memoize")
         name = f"{_origin(function)}.{function.__qualname__}" if self.name is None else self.name
         prefix, signature = f"memoize:{name}\0".encode(errors="surrogateescape"), inspect.signature(function)
         call = cast(Callable[..., Any], function)
