@@ -148,7 +148,7 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     let mut cluster = first_node(&["--groups-per-node", "2"], &["--save-to", backup.to_str().unwrap()], |_| ());
     let mut client = Client::connect(cluster.port(0));
     (0..20).for_each(|number| drop(set_random(&mut client, number)));
-    client.ok("SAVE");
+    expect(&mut client, "CACHE.LIMIT 0 1gb allkeys-lru => OK\nSAVE => OK");
     let stranger = first_node(&["--groups-per-node", "1"], &[], |_| ());
     admin(&stranger, &["grow"]);
     let is_protected = || tool(4, &["backup"], &[&stranger.dir(0), &backup]).contains("a backup of another database");
@@ -160,7 +160,14 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     expect(&mut client, "MSET a 1 b 1 => OK\nSAVE => OK");
     assert!(!backup.join("tables").exists() && is_protected());
     assert_eq!([metric(&cluster, "backups_total"), metric(&stranger, "backup_failing")].map(|it| it as u64), [3, 1]);
-    client.ok("MSET a 2 b 2");
+    expect(&mut client, "MSET a 2 b 2 => OK\nCACHE.LIMIT 0 NONE => OK\nCACHE.LIMIT 3 7000000 volatile-ttl => OK");
+    let assert_limits_are_current = |server: &Server| {
+        let info = server.client().cmd("INFO everything");
+        let info = String::from_utf8_lossy(info.as_bytes().unwrap()).into_owned();
+        let limits = Vec::from_iter(info.lines().filter(|line| line.starts_with("cache_db")));
+        let current = "cache_db3:policy=volatile-ttl,limit_bytes=7000000,";
+        assert!(matches!(limits[..], [limit] if limit.starts_with(current)), "{limits:?}");
+    };
     until("a backup is incremental", || {
         let report: serde_json::Value = tool(0, &["backup", "--json"], &[&cluster.dir(0), &backup]).parse().unwrap();
         report["bytes_there"].as_u64() > Some(2_000_000)
@@ -179,7 +186,9 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     }
     check_interrupted_backups(&backup, &restored);
     tool(0, &["restore"], &[&backup, &restored]);
-    expect(&mut Server::start_in(&restored, &[]).client(), "DBSIZE => 22\nMGET a b => 2 2");
+    let server = Server::start_in(&restored, &[]);
+    expect(&mut server.client(), "DBSIZE => 22\nMGET a b => 2 2");
+    assert_limits_are_current(&server);
 
     damage_largest_table(&backup.join("08192/tables"));
     assert!(tool(2, &["check"], &[&backup]).contains("08192/tables"));
@@ -187,6 +196,7 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     tool(2, &["salvage"], &[&backup, &salvaged]);
     tool(0, &["check"], &[&salvaged]);
     let server = Server::start_in(&salvaged, &[]);
+    assert_limits_are_current(&server);
     let lengths = Vec::from_iter((0..20).map(|number| server.client().cmd(&format!("STRLEN key:{number}"))));
     let lost = Vec::from_iter(lengths.iter().filter(|it| **it != Value::Integer(100_000)));
     assert!(matches!(lost[..], [] | [Value::Integer(0)]), "{lengths:?}");

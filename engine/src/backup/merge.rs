@@ -14,8 +14,9 @@ use corering_base::layout::ShardPaths;
 use corering_base::now::Now;
 use corering_base::options::Compression;
 use corering_base::ring::Ring;
-use corering_base::slots::slot_of;
+use corering_base::slots::{SlotRange, slot_of};
 use corering_format::block::Op;
+use corering_format::cache_limits::CACHE_LIMITS;
 use corering_format::manifest::Manifest;
 use corering_format::placement::{is_stored_on, slot_key};
 use corering_format::superblock::Superblock;
@@ -143,7 +144,17 @@ fn sources_of(tables: &TableSet) -> Vec<Source> {
     tables.runs().iter().cloned().map(Source::Run).collect()
 }
 
-/// Adds a run with the group's live keys of one shard. Keys without a slot come from the root group.
+/// Keys without a slot come from the root group, except for the cache limits: every data group has
+/// those in force, and the root group may have those from before the cluster grew.
+fn is_taken_from(slots: SlotRange, keyspace: Keyspace, key: &[u8]) -> bool {
+    match slot_key(keyspace, key) {
+        Some(key) => slots.contains(slot_of(key)),
+        None if keyspace == CACHE_LIMITS => slots.contains(0),
+        None => slots.is_empty(),
+    }
+}
+
+/// Adds a run with the group's live keys of one shard.
 async fn copy_own_keys(
     copier: &TableCopier,
     source: &Arc<dyn Fs>,
@@ -155,9 +166,7 @@ async fn copy_own_keys(
     let (shard, ring) = (manifest.shard, Ring::new(env.shards, env.vnodes));
     let is_own = |keyspace: Keyspace, key: &[u8]| {
         merged.keyspaces.borrow_mut().insert(keyspace);
-        keyspace != PREPARED
-            && is_stored_on(&ring, shard, keyspace, key)
-            && slot_key(keyspace, key).map_or(group.slots.is_empty(), |key| group.slots.contains(slot_of(key)))
+        keyspace != PREPARED && is_stored_on(&ring, shard, keyspace, key) && is_taken_from(group.slots, keyspace, key)
     };
     // Each group's set-backs of the clock refer to its own commit numbers, so they are applied here.
     let now = Now { unix_ms: group.image.wall_ms, set_backs: group.image.superblock.set_backs };
