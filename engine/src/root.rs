@@ -91,8 +91,10 @@ impl EpochOrigin {
 
 /// The superblock of an open database.
 pub struct Root {
-    /// A placeholder has no file.
-    state: Mutex<(Option<MirrorFile>, Superblock)>,
+    /// Locked for the whole of a change. A placeholder has none.
+    file: Mutex<Option<MirrorFile>>,
+    /// Its readers never wait for the disk.
+    record: Mutex<Superblock>,
     origin: Mutex<EpochOrigin>,
     boot: u64,
     /// The longest unsynced lease that is durably recorded for this boot. Read without the lock.
@@ -123,9 +125,10 @@ impl Root {
         let clock = Arc::new(WallClock::new(clock, record.latest_ms, record.set_backs));
         let grace_until_ms = clock.monotonic_ms() + lost_lease_ms(&record, boot);
         let file_identity = mirror.as_ref().map_or(0, MirrorFile::identity);
-        let (state, is_format_raised) = (Mutex::new((mirror, record)), AtomicBool::new(record.needs_0_2));
+        let (file, is_format_raised) = (Mutex::new(mirror), AtomicBool::new(record.needs_0_2));
+        let record = Mutex::new(record);
         let (origin, promised_ms) = Default::default();
-        Root { state, origin, boot, promised_ms, is_format_raised, clock, file_identity, grace_until_ms }
+        Root { file, record, origin, boot, promised_ms, is_format_raised, clock, file_identity, grace_until_ms }
     }
 
     /// Returns whether the database is a file-by-file copy of one that was not closed.
@@ -138,17 +141,18 @@ impl Root {
     }
 
     pub fn record(&self) -> Superblock {
-        self.state.lock().1
+        *self.record.lock()
     }
 
     /// Updates the superblock durably. After a failure the old one stays in effect.
     pub fn change(&self, change: impl FnOnce(&mut Superblock)) -> Result<Superblock> {
-        let (mirror, record) = &mut *self.state.lock();
-        let mut changed = *record;
+        let mut file = self.file.lock();
+        let mut changed = self.record();
         change(&mut changed);
-        if changed != *record {
-            mirror.as_mut().ok_or(corering_base::error::Error::Closed)?.save(&changed.encode())?;
-            *record = changed;
+        if changed != self.record() {
+            file.as_mut().ok_or(corering_base::error::Error::Closed)?.save(&changed.encode())?;
+            *self.record.lock() = changed;
+            self.is_format_raised.store(changed.needs_0_2, Ordering::Release);
         }
         Ok(changed)
     }
@@ -193,6 +197,8 @@ impl Root {
             (record.latest_ms, record.set_backs) = (latest_ms, set_backs);
             record.epoch = record.epoch.next();
             record.journal_salt = journal_salt;
+            // Release 0.1.0 has no groups. Their requests are spared this write, which blocks a thread.
+            record.needs_0_2 |= record.slots.is_some();
             (record.file_identity, record.has_segment_markers) = (self.file_identity, true);
             record.reserved_commits = CommitTs(start.0 + epoch_reserve(record));
             // Only once per boot: sessions that are created afterwards have lost nothing.
@@ -236,7 +242,6 @@ impl Root {
     pub fn raise_format(&self) -> Result<()> {
         if !self.is_format_raised() {
             self.change(|record| record.needs_0_2 = true)?;
-            self.is_format_raised.store(true, Ordering::Release);
         }
         Ok(())
     }
