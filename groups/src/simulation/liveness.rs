@@ -8,7 +8,7 @@ use std::time::Duration;
 use corering_engine::raft::RaftGroup as _;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::slot_of;
-use corering_simulator::{CrashKind, Link};
+use corering_simulator::{CrashKind, Fault, FaultRule, Faults, Link, Trigger};
 
 use super::cluster::{Cluster, FAILOVER, KEYS, MS, key_in, with_cluster};
 use super::drafts::transact;
@@ -261,6 +261,28 @@ fn an_idle_node_with_a_hung_disk_loses_its_leaderships_and_gets_none_back() {
     };
     for_each_seed(0..6, run);
     finds(Bug::Own(Canary::SkipDiskProbe), "has kept its leadership", 0..2, run);
+}
+
+#[test]
+fn an_idle_node_stops_if_its_disk_fails_but_not_if_only_its_probe_does() {
+    let scenario = |cluster: &Rc<Cluster>| {
+        cluster.split_into(GROUPS);
+        cluster.settle();
+        cluster.run_for(Duration::from_secs(3));
+        let node = NodeId(cluster.below(3) as u16);
+        for (files, fault, stops) in
+            [("*probe", Fault::NoSpace, false), ("*probe", Fault::WriteError, false), ("*", Fault::WriteError, true)]
+        {
+            let (machine, process) = (cluster.world.machine(node), Arc::clone(&cluster.nodes.borrow()[&node]));
+            let before = machine.counters().fault(fault);
+            machine.set_faults(Faults::new([FaultRule::new(files, fault, Trigger::From(0))]));
+            cluster.run_for(Duration::from_secs(3));
+            machine.set_faults(Faults::default());
+            let runs = cluster.nodes.borrow().get(&node).is_some_and(|now| Arc::ptr_eq(now, &process));
+            assert!(machine.counters().fault(fault) > before && runs != stops, "{fault:?} in {files}");
+        }
+    };
+    for_each_seed(0..3, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario));
 }
 
 #[test]

@@ -545,6 +545,10 @@ async fn tick(shared: Arc<NodeShared>, executor: Rc<dyn Executor>) {
                 shared.check_feature_level(state);
                 shared.update_group_time(state, now);
                 state.raft.tick(now);
+                // If the disk has failed, so does this write, and that stops the replica.
+                if state.disk.probe.take_failure() {
+                    state.save_extent_at = Some(now);
+                }
                 if state.has_retained_segments || state.save_extent_at.is_some_and(|at| now >= at) {
                     shared.wake_writer.set();
                 }
