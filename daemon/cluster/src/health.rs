@@ -37,6 +37,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["unreachable"] = unreachable_nodes(node).iter().map(|number| number.0).collect();
     message["damaged_groups"] = node.groups.damaged_groups().iter().map(|group| group.0).collect();
     let status = node.root_group.status();
+    message["has_hung_disk"] = node.root_group.hung_disks().contains(&status.id).into();
     if status.leader == Some(status.id) {
         // A message has no room to describe each node twice, so a member names its place in `others`.
         let describe = |member: &Member| {
@@ -84,6 +85,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| peer.damaged_groups = damaged.into_iter().map(GroupId).collect());
     peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
     peers.update_peer(from, |peer| peer.makes_backups = message["makes_backups"] == true);
+    peers.update_peer(from, |peer| peer.has_hung_disk = message["has_hung_disk"] == true);
     // Older releases send no such list.
     if let Ok(there) = serde_json::from_value::<Vec<u16>>(message["unreachable"].clone()) {
         let (there, here) = (Vec::from_iter(there.into_iter().map(NodeId)), unreachable_nodes(node));
@@ -96,10 +98,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     }) {
         peers.update_peer(&seen.key, |peer| peer.address_hint = Some(seen.cluster_address.clone()));
     }
-    let removals = Removals::from_json(&message["removals"]);
-    if let Err(failure) = peers.update_identity(|identity| identity.removals.merge(removals)) {
-        tracing::warn!("cannot save the list of removed nodes: {failure}");
-    }
+    peers.learn(|identity| identity.removals.merge(Removals::from_json(&message["removals"])));
 }
 
 /// Returns the reply to a health check from the node with this key.

@@ -29,16 +29,19 @@ const SLOW_VOTERS: &str = "all nodes respond, so elections may be timing out: lo
 pub enum ProblemKind {
     Unreachable,
     Unresponsive,
+    HungDisk,
     /// The node requires less of clients than this node, or more.
     Protection,
     OtherUsers,
 }
 
-/// The problems with other nodes, as this node sees them.
+/// The problems of the nodes, as this one sees them.
 pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKind), String> {
     let (mut problems, own_protection) = (BTreeMap::new(), node.peers.access.get().protection());
     let own_name =
         members::own_member(status).map_or_else(|| "this node".to_owned(), |own| format!("node {}", own.node));
+    // Only a leader learns of them from heartbeats.
+    let mut hung = node.groups.nodes_with_hung_disks();
     for (number, info) in node.peers.others() {
         let Some(number) = number else { continue };
         let (peer, name) = (node.peers.peer(&info.key), format!("node {number} at {}", info.cluster_address));
@@ -48,6 +51,8 @@ pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKi
         } else if replicas.all(|member| members::is_unresponsive(status, member)) {
             problems.insert((number, ProblemKind::Unresponsive), format!("{name} does not acknowledge heartbeats"));
         }
+        let is_reported_hung = peer.has_hung_disk && peer.unreachable.is_none() && status.leader != Some(status.id);
+        hung.extend(is_reported_hung.then_some(number));
         // Reports about users lag behind the catalog, which makes them equal.
         let has_catalog = node.catalog.version() > 0;
         let shortfall = if has_catalog { Protection::transport_shortfall } else { Protection::shortfall };
@@ -64,6 +69,8 @@ pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKi
             problems.insert((number, ProblemKind::OtherUsers), text);
         }
     }
+    let describe_hang = |number| ((number, ProblemKind::HungDisk), format!("the disk of node {number} hangs"));
+    problems.extend(hung.into_iter().map(describe_hang));
     problems
 }
 
@@ -210,6 +217,9 @@ impl ClusterMonitor {
                 ProblemKind::Unresponsive => {
                     current.contains_key(&(*node, ProblemKind::Unreachable)) || status.leader != Some(status.id)
                 }
+                ProblemKind::HungDisk => [ProblemKind::Unreachable, ProblemKind::Unresponsive]
+                    .iter()
+                    .any(|it| current.contains_key(&(*node, *it))),
                 ProblemKind::Protection => current.contains_key(&(*node, ProblemKind::OtherUsers)),
                 ProblemKind::OtherUsers => current.contains_key(&(*node, ProblemKind::Protection)),
             };
@@ -217,6 +227,7 @@ impl ClusterMonitor {
                 let resolution = match kind {
                     ProblemKind::Unreachable => "is reachable again",
                     ProblemKind::Unresponsive => "acknowledges heartbeats again",
+                    ProblemKind::HungDisk => "has a working disk again",
                     ProblemKind::Protection | ProblemKind::OtherUsers => {
                         "has the same users and TLS settings as this node again"
                     }

@@ -338,8 +338,8 @@ impl Node {
 
     /// Records that the replica must be rebuilt, and which nodes to ask for the snapshot.
     pub fn mark_for_rebuild(&self) -> Result<(), Failure> {
-        let peers = self.peers.others().into_iter().map(|(_, info)| info).collect();
-        self.peers.update_identity(|identity| (identity.peers, identity.needs_rebuild) = (peers, true))
+        let peers = Vec::from_iter(self.peers.others().into_iter().map(|(_, info)| info));
+        self.peers.update_identity(|identity| (identity.peers, identity.needs_rebuild) = (peers.clone(), true))
     }
 
     /// Stops this node because another one reported its removal.
@@ -429,21 +429,22 @@ impl Cluster for Node {
         });
         let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::Unreachable);
         let (unready, mut behind) = (self.groups.root.unready(&status), Vec::new());
-        let (stopped, hung) =
-            (members::describe_stopped_writes(&status, &unready), self.groups.nodes_with_hung_disks());
+        let stopped = members::describe_stopped_writes(&status, &unready);
+        let hung = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::HungDisk);
+        let hung_disks = Vec::from_iter(hung.map(|(node, _)| node.0));
         for member in status.members.clone() {
             let is = |state| unready.contains(&(member.id, state));
             if is(Unready::Silent) || unreachable.clone().any(|(node, _)| *node == member.node) {
                 members::mark_unresponsive(&mut status, member.id);
-            } else if is(Unready::Behind) && member.is_voter && !hung.contains(&member.node) {
+            } else if is(Unready::Behind) && member.is_voter && !hung_disks.contains(&member.node.0) {
                 behind.push(member.node.0);
             }
         }
         let slow = behind
             .iter()
             .map(|node| format!("node {node} is more than {UNRESPONSIVE_AFTER:?} behind in storing its log"));
-        let mut weak = Vec::from_iter(slow.chain(hung.iter().map(|node| format!("the disk of node {node} hangs"))));
-        behind.extend(hung.iter().map(|node| node.0));
+        let mut weak = Vec::from_iter(slow);
+        behind.extend(&hung_disks);
         let damaged = Vec::from_iter(status.members.iter().filter(|it| unready.contains(&(it.id, Unready::Damaged))));
         let has_damaged_voter = damaged.iter().any(|member| member.is_voter);
         for Member { node, is_voter, .. } in damaged {
@@ -489,6 +490,7 @@ impl Cluster for Node {
         report = ClusterReport {
             algorithm: self.root_group.algorithm(),
             unreachable: unreachable.map(|(node, _)| node.0).collect(),
+            hung_disks,
             warnings: problems.into_values().chain(weak).chain(rebuilds).chain(quarantine).chain(upgrade).collect(),
             ..report
         };

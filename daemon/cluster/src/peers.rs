@@ -10,7 +10,8 @@
 use std::collections::HashMap;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
 use corering_engine::raft::{Member, RaftGroup as _, RaftNode as GroupNode, Term};
@@ -39,6 +40,10 @@ const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the reply to a request, which may wait for a membership change.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(25);
+/// How long [`PeerDirectory::learn`] waits for the disk. The leader waits four times as long for a follower.
+const SAVE_WAIT: Duration = Duration::from_millis(500);
+const UNSAVED: &str =
+    "cannot save the cluster's users and removed nodes; after a restart this node begins with older ones";
 
 /// What this node knows about a peer besides its entry in the member list.
 #[derive(Clone, Default)]
@@ -57,6 +62,7 @@ pub struct PeerState {
     pub has_other_users: bool,
     pub refuses_writes: bool,
     pub makes_backups: bool,
+    pub has_hung_disk: bool,
     pub damaged_groups: Vec<GroupId>,
     /// Identifies the peer's process. Older releases report none.
     pub run: Option<u64>,
@@ -73,6 +79,8 @@ pub struct PeerDirectory {
     pub first_secret: Secret,
     identity: Mutex<NodeIdentity>,
     directory: Mutex<DirectoryLock>,
+    /// A thread waits for `directory`, to save `identity`.
+    is_save_queued: AtomicBool,
     resolver: Resolver,
     /// This node's description, if it differs from the member list's.
     own_info: Mutex<Option<NodeInfo>>,
@@ -94,6 +102,7 @@ impl PeerDirectory {
             first_secret: identity.secret,
             identity: Mutex::new(identity),
             directory: Mutex::new(directory),
+            is_save_queued: AtomicBool::new(false),
             resolver: Resolver::default(),
             own_info: Mutex::default(),
             peers: Mutex::default(),
@@ -248,16 +257,44 @@ impl PeerDirectory {
     }
 
     /// Updates the identity, and rewrites the file `node` if it changed.
-    pub fn update_identity(&self, update: impl FnOnce(&mut NodeIdentity)) -> Result<(), Failure> {
+    pub fn update_identity(&self, update: impl Fn(&mut NodeIdentity)) -> Result<(), Failure> {
         // Dialling reads the identity, and must not wait for the disk.
         let mut directory = self.directory.lock();
         let mut next = self.identity.lock().clone();
         update(&mut next);
         if next != *self.identity.lock() {
             next.save(&mut directory)?;
-            *self.identity.lock() = next;
+            // It may have learned something meanwhile.
+            update(&mut self.identity.lock());
         }
         Ok(())
+    }
+
+    /// Records what the other nodes would tell this one again after a restart. It applies at once, and
+    /// is saved on another thread, so that a node with a hung disk stays up to date.
+    pub(crate) fn learn(self: &Arc<Self>, update: impl FnOnce(&mut NodeIdentity)) {
+        let mut identity = self.identity.lock();
+        let before = identity.clone();
+        update(&mut identity);
+        if *identity == before || self.is_save_queued.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        drop(identity);
+        let (peers, (done, saved)) = (Arc::clone(self), mpsc::channel());
+        let save = move || {
+            let mut directory = peers.directory.lock();
+            peers.is_save_queued.store(false, Ordering::SeqCst);
+            let identity = peers.identity.lock().clone();
+            if let Err(failure) = identity.save(&mut directory) {
+                tracing::warn!("{UNSAVED}: {failure}");
+            }
+            let _ = done.send(());
+        };
+        if let Err(error) = std::thread::Builder::new().name("corering-save".to_owned()).spawn(save) {
+            self.is_save_queued.store(false, Ordering::SeqCst);
+            tracing::warn!("{UNSAVED}: {error}");
+        }
+        let _ = saved.recv_timeout(SAVE_WAIT);
     }
 
     /// Connects to the cluster port of the node with this key.

@@ -92,7 +92,9 @@ pub struct ClusterReport {
     pub transfers: Vec<TransferReport>,
     /// The numbers of the nodes that this one cannot reach.
     pub unreachable: Vec<u16>,
-    /// A sentence for each problem with another node.
+    /// The numbers of the nodes whose disks hang.
+    pub hung_disks: Vec<u16>,
+    /// A sentence for each problem with a node.
     pub warnings: Vec<String>,
     /// Empty until the cluster has grown.
     pub groups: Vec<GroupReport>,

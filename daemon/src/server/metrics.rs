@@ -11,6 +11,7 @@ mod prepared;
 mod services;
 mod sums;
 
+use std::collections::BTreeSet;
 use std::fmt::{Display, Write as _};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -21,6 +22,7 @@ use corering_cluster::chaos::{Chaos, FaultKind};
 use corering_cluster::node::Node;
 use corering_cluster::status::{Cluster as _, ClusterReport, NodeRole};
 use corering_cluster::transfer::SnapshotTransfer;
+use corering_engine::raft::RaftGroup as _;
 use corering_engine::shard::stages::Stage;
 use corering_engine::{Engine, ShardStats};
 use parking_lot::Mutex;
@@ -141,7 +143,9 @@ fn is_ready(sources: &MetricSources) -> bool {
     let Some((node, _)) = &sources.node else {
         return sources.server.upgrade().is_some_and(|it| !it.services.is_stopping() && !it.replica.is_incomplete());
     };
-    node.upgrade().is_some_and(|node| node.report().nodes.iter().any(|it| it.role == NodeRole::Leader))
+    // Any thread of a node with a hung disk may come to wait for it.
+    let has_hung_disk = |node: &Node| node.root_group.hung_disks().contains(&node.root_group.status().id);
+    node.upgrade().is_some_and(|node| !has_hung_disk(&node) && node.report().leader().is_some())
 }
 
 fn render(sources: &MetricSources) -> Option<String> {
@@ -217,6 +221,15 @@ fn write_cluster(report: &ClusterReport, text: &mut Exposition) {
     text.single("corering_cluster_nodes", GAUGE, "Number of cluster members.", report.nodes.len());
     text.single("corering_cluster_voters", GAUGE, "Number of voters, including the leader.", voters().count());
     text.single("corering_cluster_agreed_entry", GAUGE, "Raft commit index known to this node.", report.commit_index);
+    text.family(
+        "corering_cluster_node_disk_hangs",
+        GAUGE,
+        "1 while a write to the node's disk has waited for 2 s or more.",
+    );
+    for number in BTreeSet::from_iter(report.nodes.iter().map(|node| node.number)) {
+        let hangs = report.hung_disks.contains(&number);
+        text.sample("corering_cluster_node_disk_hangs", &[("node", &number.to_string())], u8::from(hangs));
+    }
     groups::write_totals(report, text);
     // Only the leader has contact with all nodes.
     if !is_leader {

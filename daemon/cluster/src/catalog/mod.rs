@@ -174,12 +174,8 @@ impl Catalog {
         // `LiveAccess` comes last, because it may copy the state of a service at any time.
         listeners.iter().rev().filter_map(Weak::upgrade).for_each(|listener| listener.apply(&update));
         // After a restart, the leaders of data groups accept this node only with their `rights_version`.
-        if (update.touches_rights() || snapshot.rights_version != before.rights_version)
-            && let Err(failure) = self.peers.update_identity(|node| node.catalog = Arc::new(snapshot.rights_only()))
-        {
-            tracing::warn!(
-                "cannot save the cluster's users; after a restart this node begins with older ones: {failure}"
-            );
+        if update.touches_rights() || snapshot.rights_version != before.rights_version {
+            self.peers.learn(|node| node.catalog = Arc::new(snapshot.rights_only()));
         }
         {
             let mut current = self.current.lock();

@@ -108,7 +108,7 @@ impl Node {
         }
         roster.consider(&mut offers, &share, from, Instant::now())?;
         self.peers
-            .update_identity(|identity| identity.roster = Some(roster))
+            .update_identity(|identity| identity.roster = Some(roster.clone()))
             .map_err(|failure| Refusal::Wait(failure.message))
     }
 }

@@ -36,7 +36,10 @@ fn respond<B>(
         },
         (&Method::GET | &Method::HEAD, "/ready") => match is_ready() {
             true => (StatusCode::OK, "The server is ready.\n".to_owned()),
-            false => (StatusCode::SERVICE_UNAVAILABLE, "The server has no data to serve, or no leader.\n".to_owned()),
+            false => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                "The server has no data to serve, no leader, or a hung disk.\n".to_owned(),
+            ),
         },
         (&Method::GET | &Method::HEAD, _) => (StatusCode::NOT_FOUND, "The metrics are at /metrics.\n".to_owned()),
         _ => (StatusCode::METHOD_NOT_ALLOWED, "Only GET and HEAD are supported.\n".to_owned()),
