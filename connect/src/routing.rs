@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use crate::engine::ring::hash_tag;
 use crate::engine::slots::{SLOTS, slot_of};
-use crate::engine::{LockCursor, ScanRange, SessionKey};
+use crate::engine::{Keyspace, LockCursor, ScanRange, SessionKey, Update};
 use crate::protocol::{Request, Source, TxOp, Write, decode_writes};
 use crate::service::{CacheOp, QueueOp, SagaOp, ServiceOp};
 
@@ -51,6 +51,20 @@ impl ServiceOp<'_> {
 }
 
 impl Write<'_> {
+    /// The keyspace, the key and the bytes that it stores there.
+    pub(crate) fn stored_value(&self) -> Option<(Keyspace, &[u8], &[u8])> {
+        match self {
+            Self::Put { keyspace, key, value, .. } => Some((*keyspace, key, value)),
+            Self::Update {
+                keyspace,
+                key,
+                update: Update::Append { bytes: value, .. } | Update::PutSequential { value, .. },
+                ..
+            } => Some((*keyspace, key, value)),
+            _ => None,
+        }
+    }
+
     /// `None` if it concerns all groups.
     pub(crate) fn slot(&self) -> Option<u16> {
         match self {

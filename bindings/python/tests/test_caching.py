@@ -44,6 +44,38 @@ def test_a_limit_evicts_or_refuses(db: corering.Database) -> None:
     assert cache.stats().limit_bytes is None and cache.access(b"hot") is None
 
 
+def test_a_value_beyond_the_limit_is_refused_and_evicts_nothing(db: corering.Database) -> None:
+    cache, large = db.cache(0), bytes(2 << 20)
+    cache.set_limit(1 << 20, "allkeys-lru")
+    keys = [b"%d" % n for n in range(100, 200)]
+    for key in keys:
+        db[key] = b"small"
+
+    def in_batch() -> None:
+        with db.batch() as batch:
+            for key in keys:
+                batch.put(key, large if key == keys[-1] else b"other")
+
+    def in_transaction() -> None:
+        with db.transaction() as tx:
+            tx.put(b"large", large)
+
+    writes: list[Callable[[], object]] = [
+        lambda: db.put(b"large", large),
+        lambda: db.setdefault(b"large", large),
+        lambda: db.append(b"large", large),
+        lambda: db.put_sequential(b"{large}", large),
+        lambda: db.batch().put(b"large", large).commit(),
+        in_batch,
+        in_transaction,
+    ]
+    for write in writes:
+        with pytest.raises(corering.CacheFullError):
+            write()
+    assert cache.get_or_load(b"large", lambda: large) == large
+    assert cache.stats().evicted_keys == 0 and list(db.items()) == [(key, b"small") for key in keys]
+
+
 def test_an_invalidation_refuses_the_refill(db: corering.Database) -> None:
     cache = db.cache(0)
 

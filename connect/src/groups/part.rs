@@ -13,6 +13,7 @@ use crate::engine::services::Call;
 use crate::engine::services::barrier::Barrier;
 use crate::engine::{Entry, Keyspace, Pending, Savepoint, ScanRange, Transaction, Update};
 use crate::protocol::{PAGE_BYTES, TxOp, Write, decode_writes};
+use crate::server::check_fits;
 use crate::server::session::{Encoded, encoded};
 use crate::server::transactions::write;
 use crate::status::corering_status::*;
@@ -173,6 +174,7 @@ impl Part {
             }
             Write::Delete { .. } | Write::DeleteRange { .. } | Write::Service { .. } => {}
         }
+        op.stored_value().map_or(Ok(()), |(keyspace, key, value)| check_fits(group.client(), keyspace, key, value))?;
         Ok(op.has_result().then_some(write(&mut self.tx, op)?))
     }
 

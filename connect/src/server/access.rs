@@ -45,6 +45,14 @@ fn conditional(condition: &Condition) -> Access {
     if matches!(condition, Condition::Equal(_)) { Both } else { Writes }
 }
 
+/// Refuses a value that would first evict all other keys of its cache, and then its own.
+pub(crate) fn check_fits(client: &Client, keyspace: Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
+    if client.cache_limit(keyspace).is_some_and(|limit| (key.len() + value.len()) as u64 > limit.bytes) {
+        client.refuse_cache_write(keyspace)?;
+    }
+    Ok(())
+}
+
 impl Session {
     fn may(&self, command: &'static str) -> Result<()> {
         self.may_use(command, Keyless, &[])
@@ -156,6 +164,15 @@ impl Session {
         Ok(())
     }
 
+    /// Another group's key is checked there, against that group's share of the limit.
+    fn admit_size(&self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
+        if self.manages_cache(keyspace) && (self.slots.get().is_none() || self.owns_key(key)) {
+            check_fits(&self.client, keyspace, key, value)
+        } else {
+            Ok(())
+        }
+    }
+
     fn admit_read(
         &self,
         command: &'static str,
@@ -193,7 +210,14 @@ impl Session {
             Action::PutSequential { .. } => ("key.seq", Writes),
             Action::Expire { .. } => ("pexpireat", Writes),
         };
-        self.admit_key(command, access, *keyspace, key)
+        self.admit_key(command, access, *keyspace, key)?;
+        match action {
+            Action::Put { value, .. }
+            | Action::PutIf { value, .. }
+            | Action::Append { value, .. }
+            | Action::PutSequential { value, .. } => self.admit_size(*keyspace, key, value),
+            _ => Ok(()),
+        }
     }
 
     pub fn admit_write(&self, write: &Write<'_>) -> Result<()> {
@@ -220,7 +244,8 @@ impl Session {
                 self.may_use_prefix(if prefix.is_empty() { "flushdb" } else { "del" }, Writes, prefix)
             }
             Write::Service { op } => self.admit_service(op),
-        }
+        }?;
+        write.stored_value().map_or(Ok(()), |(keyspace, key, value)| self.admit_size(keyspace, key, value))
     }
 
     fn admit_service(&self, op: &ServiceOp<'_>) -> Result<()> {
@@ -273,7 +298,10 @@ impl Session {
         };
         match op {
             ServiceOp::Queue { name, .. } | ServiceOp::Saga { name, .. } => self.may_use(command, access, name),
-            ServiceOp::Cache { keyspace, key, .. } => self.admit_key(command, access, *keyspace, key),
+            ServiceOp::Cache { keyspace, key, op } => {
+                self.admit_key(command, access, *keyspace, key)?;
+                if let CacheOp::Fill { value, .. } = op { self.admit_size(*keyspace, key, value) } else { Ok(()) }
+            }
         }
     }
 

@@ -25,7 +25,7 @@ impl Session {
         self.slots.get().zip(slot).is_some_and(|(slots, slot)| slots.contains(slot))
     }
 
-    fn owns_key(&self, key: &[u8]) -> bool {
+    pub(super) fn owns_key(&self, key: &[u8]) -> bool {
         self.owns(Some(slot_of(key)))
     }
 

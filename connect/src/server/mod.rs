@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use futures_lite::future::{self, or};
 
+pub(crate) use self::access::check_fits;
 pub use self::access::{Access, Need};
 use self::session::Session;
 use crate::engine::event::Event;
