@@ -4,11 +4,12 @@
 //! odd, because with two the loss of either would stop all writes. The group therefore goes from
 //! one voter to three in a single change. A voter is only ever replaced, never just removed.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use corering_raft::{Member, Members, RaftStatus, ReplicaId};
 
-/// A voter that has been unreachable for this long is replaced by a learner.
+/// A voter that has been unreachable for this long, or whose disk has hung, is replaced by a learner.
 const LOST_AFTER: Duration = Duration::from_secs(600);
 
 /// How the leader chooses voters.
@@ -24,6 +25,20 @@ pub struct VoterPolicy {
 impl Default for VoterPolicy {
     fn default() -> VoterPolicy {
         VoterPolicy { voters: 3, may_vote: |_| true }
+    }
+}
+
+/// For how long one leader has seen the disks of replicas hang.
+#[derive(Default)]
+pub(super) struct DiskHangs(BTreeMap<ReplicaId, Duration>);
+
+impl DiskHangs {
+    /// Makes a hang count as silence in `status`. `elapsed` is the time since the last call.
+    pub fn add_to(&mut self, status: &mut RaftStatus, hung: &[ReplicaId], elapsed: Duration) {
+        self.0 = hung.iter().map(|id| (*id, self.0.get(id).map_or(Duration::ZERO, |time| *time + elapsed))).collect();
+        for (id, silence) in &mut status.since_last_contact {
+            *silence = self.0.get(id).map_or(*silence, |time| *time.max(silence));
+        }
     }
 }
 
@@ -102,10 +117,13 @@ mod tests {
     }
 
     fn next_by(voting: VoterPolicy, members: Members, is_caught_up: &[u64], lost: &[u64]) -> Option<Members> {
-        let since_last_contact = lost.iter().map(|id| (ReplicaId(*id), LOST_AFTER)).collect();
-        let (term, none) = (Term(1), LogIndex::ZERO);
-        let id = ReplicaId(1);
-        let status = RaftStatus {
+        let status = status_of(members, lost.iter().map(|id| (ReplicaId(*id), LOST_AFTER)).collect());
+        next_membership(&status, voting, |id| is_caught_up.contains(&id.0))
+    }
+
+    fn status_of(members: Members, since_last_contact: Vec<(ReplicaId, Duration)>) -> RaftStatus {
+        let (id, term, none) = (ReplicaId(1), Term(1), LogIndex::ZERO);
+        RaftStatus {
             id,
             term,
             leader: Some(id),
@@ -115,8 +133,18 @@ mod tests {
             commit_index: none,
             match_indexes: vec![],
             since_last_contact,
-        };
-        next_membership(&status, voting, |id| is_caught_up.contains(&id.0))
+        }
+    }
+
+    #[test]
+    fn a_voter_is_replaced_once_its_disk_has_hung_for_long_without_a_break() {
+        let (replicas, mut hangs) = ([(1, 1), (2, 2), (3, 3), (4, 4)], DiskHangs::default());
+        let next = [true, true, false, true, true, true].map(|is_hung| {
+            let mut status = status_of(members(&replicas, &[1, 2, 3]), vec![(ReplicaId(3), Duration::ZERO)]);
+            hangs.add_to(&mut status, is_hung.then_some(ReplicaId(3)).as_slice(), LOST_AFTER / 2);
+            next_membership(&status, VoterPolicy::default(), |_| true)
+        });
+        assert_eq!(next, [None, None, None, None, None, Some(members(&replicas, &[1, 2, 4]))]);
     }
 
     #[test]
