@@ -338,8 +338,8 @@ impl Node {
 
     /// Records that the replica must be rebuilt, and which nodes to ask for the snapshot.
     pub fn mark_for_rebuild(&self) -> Result<(), Failure> {
-        let peers = Vec::from_iter(self.peers.others().into_iter().map(|(_, info)| info));
-        self.peers.update_identity(|identity| (identity.peers, identity.needs_rebuild) = (peers.clone(), true))
+        let peers = self.peers.others().into_iter().map(|(_, info)| info).collect();
+        self.peers.update_identity(|identity| (identity.peers, identity.needs_rebuild) = (peers, true))
     }
 
     /// Stops this node because another one reported its removal.

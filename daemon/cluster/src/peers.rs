@@ -81,6 +81,7 @@ pub struct PeerDirectory {
     directory: Mutex<DirectoryLock>,
     /// A thread waits for `directory`, to save `identity`.
     is_save_queued: AtomicBool,
+    has_failed_save: AtomicBool,
     resolver: Resolver,
     /// This node's description, if it differs from the member list's.
     own_info: Mutex<Option<NodeInfo>>,
@@ -103,6 +104,7 @@ impl PeerDirectory {
             identity: Mutex::new(identity),
             directory: Mutex::new(directory),
             is_save_queued: AtomicBool::new(false),
+            has_failed_save: AtomicBool::new(false),
             resolver: Resolver::default(),
             own_info: Mutex::default(),
             peers: Mutex::default(),
@@ -257,26 +259,30 @@ impl PeerDirectory {
     }
 
     /// Updates the identity, and rewrites the file `node` if it changed.
-    pub fn update_identity(&self, update: impl Fn(&mut NodeIdentity)) -> Result<(), Failure> {
+    pub fn update_identity(&self, update: impl FnOnce(&mut NodeIdentity)) -> Result<(), Failure> {
         // Dialling reads the identity, and must not wait for the disk.
         let mut directory = self.directory.lock();
         let mut next = self.identity.lock().clone();
         update(&mut next);
         if next != *self.identity.lock() {
             next.save(&mut directory)?;
-            // It may have learned something meanwhile.
-            update(&mut self.identity.lock());
+            // It may have learned these meanwhile.
+            let mut identity = self.identity.lock();
+            next.removals.merge(identity.removals.clone());
+            next.catalog = Arc::clone(&identity.catalog);
+            *identity = next;
         }
         Ok(())
     }
 
-    /// Records what the other nodes would tell this one again after a restart. It applies at once, and
-    /// is saved on another thread, so that a node with a hung disk stays up to date.
+    /// Records the catalog or removals, which other nodes report. They apply at once, and are saved on another
+    /// thread, so that a node with a hung disk stays up to date. The next call repeats a failed save.
     pub(crate) fn learn(self: &Arc<Self>, update: impl FnOnce(&mut NodeIdentity)) {
         let mut identity = self.identity.lock();
         let before = identity.clone();
         update(&mut identity);
-        if *identity == before || self.is_save_queued.swap(true, Ordering::SeqCst) {
+        let is_saved = *identity == before && !self.has_failed_save.load(Ordering::SeqCst);
+        if is_saved || self.is_save_queued.swap(true, Ordering::SeqCst) {
             return;
         }
         drop(identity);
@@ -285,13 +291,15 @@ impl PeerDirectory {
             let mut directory = peers.directory.lock();
             peers.is_save_queued.store(false, Ordering::SeqCst);
             let identity = peers.identity.lock().clone();
-            if let Err(failure) = identity.save(&mut directory) {
+            let result = identity.save(&mut directory);
+            if let (false, Err(failure)) = (peers.has_failed_save.swap(result.is_err(), Ordering::SeqCst), result) {
                 tracing::warn!("{UNSAVED}: {failure}");
             }
             let _ = done.send(());
         };
         if let Err(error) = std::thread::Builder::new().name("corering-save".to_owned()).spawn(save) {
             self.is_save_queued.store(false, Ordering::SeqCst);
+            self.has_failed_save.store(true, Ordering::SeqCst);
             tracing::warn!("{UNSAVED}: {error}");
         }
         let _ = saved.recv_timeout(SAVE_WAIT);

@@ -108,7 +108,7 @@ impl Node {
         }
         roster.consider(&mut offers, &share, from, Instant::now())?;
         self.peers
-            .update_identity(|identity| identity.roster = Some(roster.clone()))
+            .update_identity(|identity| identity.roster = Some(roster))
             .map_err(|failure| Refusal::Wait(failure.message))
     }
 }
