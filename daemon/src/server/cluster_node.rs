@@ -238,6 +238,10 @@ impl NodeLoop<'_> {
                 Ok(ControlEvent::EngineFailed(_) | ControlEvent::LostLeadership) => {}
                 Err(_) => {
                     self.threads.shared.stats.sample(Instant::now());
+                    // A full disk may have had no room for the socket.
+                    if self.backups.is_none() {
+                        self.backups = FollowerBackups::start(&self.program.settings.dir, &self.node).ok();
+                    }
                     if self.node.groups.is_grown() {
                         super::service::log_write_rejections(&self.threads.shared, Instant::now());
                     }
