@@ -221,6 +221,12 @@ impl Session {
     }
 
     pub fn admit_write(&self, write: &Write<'_>) -> Result<()> {
+        self.admit_loaded(write)?;
+        write.stored_value().map_or(Ok(()), |(keyspace, key, value)| self.admit_size(keyspace, key, value))
+    }
+
+    /// A bulk load may have values of any size: eviction follows it.
+    pub fn admit_loaded(&self, write: &Write<'_>) -> Result<()> {
         if let Write::Put { session, .. } | Write::Update { session, .. } = write {
             self.admit_options(&[], *session)?;
         }
@@ -244,8 +250,7 @@ impl Session {
                 self.may_use_prefix(if prefix.is_empty() { "flushdb" } else { "del" }, Writes, prefix)
             }
             Write::Service { op } => self.admit_service(op),
-        }?;
-        write.stored_value().map_or(Ok(()), |(keyspace, key, value)| self.admit_size(keyspace, key, value))
+        }
     }
 
     fn admit_service(&self, op: &ServiceOp<'_>) -> Result<()> {

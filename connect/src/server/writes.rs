@@ -160,7 +160,7 @@ impl Session {
         let mut load = open.take()?;
         for write in decode_writes(writes) {
             let write = write?;
-            self.admit_write(&write)?;
+            self.admit_loaded(&write)?;
             let Write::Put { keyspace, key, value, expiry, session: None } = write else {
                 return Err(Error::malformed());
             };
