@@ -133,7 +133,7 @@ impl Deferrable for Reply {
 }
 
 impl Reply {
-    fn done((): ()) -> Reply {
+    pub(crate) fn done((): ()) -> Reply {
         Reply::Number(0)
     }
 

@@ -76,8 +76,8 @@ impl Span {
         Ok(Committed { version, results: results.get().to_vec() })
     }
 
-    /// At the root group: commits a change of the named keyspaces in every group, so that all have
-    /// the same catalog.
+    /// At the root group: commits a change of the named keyspaces or cache limits in every group, so that
+    /// all have the same.
     pub(crate) async fn change_catalog(mut self, step: Step<'_>) -> Result<i64> {
         let mut groups = self.groups_of(None).await?;
         groups.push(self.home_group());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use corering_groups::{GroupId, OutsideDecision, Transaction, join_all, timeout};
 
-use super::{Command, Group, Query, Retries, decode, is_unavailable, unavailable};
+use super::{Command, Group, Query, Retries, decode, has_atomic_cache_limits, is_unavailable, unavailable};
 use crate::engine::prepared::{Decision, PreparedInfo};
 use crate::engine::runtime::Executor;
 use crate::engine::wire::Wire;
@@ -67,6 +67,10 @@ impl Group {
                 encoded(resolved.version.unwrap_or_default())
             }
             Query::OccupiedKeyspaces => encoded(Vec::from_iter(client.occupied_keyspaces()?.iter().copied())),
+            Query::EnforceCacheLimit { keyspace } => {
+                self.await_resolves(executor).await;
+                encoded(client.enforce_cache_limit(keyspace).await?)
+            }
             Query::AwaitSessionEnd { id } => {
                 let ended = async {
                     while client.is_session_stored(id)? {
@@ -80,7 +84,11 @@ impl Group {
     }
 
     /// Returns the answer of each group, the root group's first.
-    async fn ask_once<T: for<'a> Wire<'a>>(&self, query: &Query<'_>, executor: &Rc<dyn Executor>) -> Vec<Result<T>> {
+    pub(super) async fn ask_once<T: for<'a> Wire<'a>>(
+        &self,
+        query: &Query<'_>,
+        executor: &Rc<dyn Executor>,
+    ) -> Vec<Result<T>> {
         let query = &query.to_wire()[..];
         let ask = |slots| async move {
             let command = (GroupId::of(slots), Command::Query { slots, query }.to_wire());
@@ -180,6 +188,11 @@ impl Group {
 
     /// Runs an operation on all queues or sagas, or on a whole cache.
     pub(crate) async fn service(&self, op: ServiceOp<'_>, executor: &Rc<dyn Executor>) -> Result<Reply> {
+        if let ServiceOp::Cache { keyspace, op: CacheOp::SetLimit { limit }, .. } = op
+            && has_atomic_cache_limits(&self.groups)
+        {
+            return self.set_cache_limit(keyspace, limit, executor).await.map(Reply::done);
+        }
         let writes = matches!(op, ServiceOp::Cache { op: CacheOp::SetLimit { .. }, .. });
         let replies = self.ask_all(Query::Service { op: op.clone() }, executor).await;
         let mut replies = if writes { replies.map_err(in_doubt)? } else { replies? };

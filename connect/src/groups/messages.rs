@@ -1,7 +1,9 @@
 //! What a coordinator sends to the other groups.
 
 use crate::engine::slots::SlotRange;
-use crate::engine::{Keyspace, Savepoint, ScanRange, SessionId, TransactionId, TransactionOptions, wire_structs};
+use crate::engine::{
+    CacheLimit, Keyspace, Savepoint, ScanRange, SessionId, TransactionId, TransactionOptions, wire_structs,
+};
 use crate::protocol::{TxOp, message};
 use crate::service::ServiceOp;
 
@@ -55,6 +57,7 @@ message! {
         14 => Identify { id: TransactionId },
         /// Takes its part of a snapshot of all groups, and returns the version.
         15 => TakeSnapshot { token: u64, is_exact: bool },
+        16 => SetCacheLimit { keyspace: Keyspace, limit: Option<CacheLimit> },
     }
 }
 
@@ -70,5 +73,6 @@ message! {
         6 => RollbackPrepared { name: &'a [u8] },
         7 => OccupiedKeyspaces,
         8 => AwaitSessionEnd { id: SessionId },
+        9 => EnforceCacheLimit { keyspace: Keyspace },
     }
 }

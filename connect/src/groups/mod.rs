@@ -5,6 +5,7 @@
 
 #![allow(clippy::unit_arg)] // an empty result is encoded like any other
 
+mod cache_limits;
 mod commit;
 mod cursor;
 mod draft;
@@ -21,6 +22,7 @@ use std::time::Duration;
 
 use corering_groups::{CallError, Groups, Leader};
 
+pub use self::cache_limits::has_atomic_cache_limits;
 pub use self::cursor::{MergedCursor, is_string};
 pub use self::draft::Drafts;
 pub use self::messages::{Command, Query, Step};

@@ -135,6 +135,7 @@ impl Part {
                 encoded(tx.open_keyspace(name.to_vec(), must_be_new, occupied.into_iter().collect())?)
             }
             Step::DropKeyspace { name } => encoded(tx.drop_keyspace(name.to_vec())?),
+            Step::SetCacheLimit { keyspace, limit } => encoded(tx.set_cache_limit(keyspace, limit)?),
         }
     }
 

@@ -96,6 +96,10 @@ impl KeyspaceServices {
         let shared_limit = shared_limit(&settings, client).filter(|_| !self.follows_source.load(Ordering::Acquire));
         let durability = settings.durability;
         if *applied == Some((shared_limit, durability)) {
+            // The coordinator of a new limit may have failed just after its commit. After an error, the next call tries again.
+            if client.slots().is_some() {
+                let _ = client.load_cache_limits(None);
+            }
             return;
         }
         let listener = Arc::new(EventPublisher(Arc::downgrade(self)));

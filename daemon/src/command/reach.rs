@@ -77,7 +77,7 @@ impl Reach {
         let name = entry.full_name.as_str();
         match name {
             "scan" | "keys" | "dbsize" | "randomkey" | "flushdb" | "flushall" | "lock.list" | "lock.scan"
-            | "mq.list" | "saga.list" | "saga.barriers" | "cache.limit" | "cache.stats" => return Reach::EachGroup,
+            | "mq.list" | "saga.list" | "saga.barriers" | "cache.stats" => return Reach::EachGroup,
             "swapdb" | "sync" => return Reach::Unsupported,
             "cluster|countkeysinslot" | "cluster|getkeysinslot" => {
                 return parse_slot(request.arg(2)).map_or(Reach::Keyless, Reach::of_slot);

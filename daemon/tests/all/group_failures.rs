@@ -60,6 +60,27 @@ fn lose_the_quorum_of_a(cluster: &mut Cluster) {
 }
 
 #[test]
+fn a_cache_limit_changes_in_all_groups_or_none_and_a_partial_flush_says_so() {
+    let mut cluster = two_groups(&[]);
+    let mut client = Client::connect(cluster.port(0));
+    for database in 1..16 {
+        std::thread::scope(|scope| {
+            for (node, bytes) in [(1, 1_000_000), (2, 8_000_000)] {
+                let mut client = Client::connect(cluster.port(node));
+                scope.spawn(move || client.ok(&format!("CACHE.LIMIT {database} {bytes} noeviction")));
+            }
+        });
+        let stats = text(&client.cmd("CACHE.STATS"));
+        let limits = Vec::from_iter(stats.split("limit-bytes ").skip(1).filter_map(|rest| rest.split(' ').next()));
+        assert!(limits.len() == database && limits.iter().all(|it| ["1000000", "8000000"].contains(it)), "{stats}");
+    }
+    lose_the_quorum_of_a(&mut cluster);
+    until("a write succeeds", || !client.cmd("SET b 1").is_error());
+    expect(&mut client, "CACHE.LIMIT 0 2 noeviction => CLUSTERDOWN…\nSET b longer => OK");
+    expect(&mut client, "FLUSHDB => UNKNOWN the command was executed only for the slots below 8192…\nEXISTS b => 0");
+}
+
+#[test]
 fn wait_and_since_go_by_the_groups_of_the_keys() {
     let mut cluster = two_groups(&[]);
     for (node, key) in (0..3).flat_map(|node| [(node, "a"), (node, "b")]) {

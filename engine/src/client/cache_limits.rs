@@ -31,10 +31,15 @@ fn decode(value: Option<ValueRef<'_>>) -> Result<BTreeMap<Keyspace, CacheLimit>>
         .map_err(|damage| damage.in_file(std::path::Path::new("the cache limits"), 0))
 }
 
-/// Stores or removes the limit of a keyspace.
-pub(super) fn store_limit(tx: &mut Tx<'_>, keyspace: Keyspace, limit: Option<CacheLimit>) -> Result<()> {
+/// Stores or removes the limit of a keyspace. With `must_write`, it writes even if nothing changes.
+pub(super) fn store_limit(
+    tx: &mut Tx<'_>,
+    keyspace: Keyspace,
+    limit: Option<CacheLimit>,
+    must_write: bool,
+) -> Result<()> {
     let mut limits = decode(tx.get(CACHE_LIMITS, LIMITS_KEY)?)?;
-    if limits.remove(&keyspace) == limit {
+    if limits.remove(&keyspace) == limit && !must_write {
         return Ok(());
     }
     limits.extend(limit.map(|limit| (keyspace, limit)));
@@ -50,17 +55,37 @@ impl Client {
     ///
     /// Fails if the limit is zero, the keyspace is internal or dropped, or the database is read-only.
     pub fn set_cache_limit(&self, keyspace: Keyspace, limit: Option<CacheLimit>) -> Pending<()> {
-        if limit.is_some_and(|limit| limit.bytes == 0) {
-            return Pending::ready(Err(Error::invalid("a cache limit must be at least one byte")));
-        }
-        if let Err(error) = self.shared.check_writable().and_then(|()| check_deletable(keyspace)) {
-            return Pending::ready(Err(error));
-        }
-        let (client, dropped) = (self.clone(), Arc::clone(&self.shared.dropped_keyspaces));
+        let store = match self.limit_change(keyspace, limit, false) {
+            Ok(store) => store,
+            Err(error) => return Pending::ready(Err(error)),
+        };
         let durable = WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() };
-        let stored = self.run(LIMITS_KEY, durable, move |tx| {
-            dropped.check(keyspace).and_then(|()| store_limit(tx, keyspace, limit))
-        });
+        self.enforce_after(self.run(LIMITS_KEY, durable, store), keyspace)
+    }
+
+    /// Checks the arguments of [`Client::set_cache_limit`], and returns the operation that stores them.
+    pub(crate) fn limit_change(
+        &self,
+        keyspace: Keyspace,
+        limit: Option<CacheLimit>,
+        must_write: bool,
+    ) -> Result<impl Fn(&mut Tx<'_>) -> Result<()> + Send + Sync + use<>> {
+        if limit.is_some_and(|limit| limit.bytes == 0) {
+            return Err(Error::invalid("a cache limit must be at least one byte"));
+        }
+        self.shared.check_writable().and_then(|()| check_deletable(keyspace))?;
+        let dropped = Arc::clone(&self.shared.dropped_keyspaces);
+        Ok(move |tx: &mut Tx<'_>| dropped.check(keyspace).and_then(|()| store_limit(tx, keyspace, limit, must_write)))
+    }
+
+    /// Puts the limits in force that a transaction has stored. The result is ready once `keyspace` has been measured.
+    #[doc(hidden)]
+    pub fn enforce_cache_limit(&self, keyspace: Keyspace) -> Pending<()> {
+        self.enforce_after(Pending::ready(Ok(())), keyspace)
+    }
+
+    fn enforce_after(&self, stored: Pending<()>, keyspace: Keyspace) -> Pending<()> {
+        let client = self.clone();
         self.shared.shards[0].jobs.run(async move |tasks| {
             stored.await?;
             client.load_cache_limits(None)?;
@@ -173,7 +198,8 @@ impl Client {
     }
 
     /// Puts the stored limits in force, and a server's settings if they are given.
-    pub(crate) fn load_cache_limits(&self, server: Option<CacheServer>) -> Result<()> {
+    #[doc(hidden)]
+    pub fn load_cache_limits(&self, server: Option<CacheServer>) -> Result<()> {
         let (caches, shards) = (&self.shared.caches, &self.shared.shards);
         // Only the leader evicts.
         if self.shared.follower.is_some() || server.is_none() && self.own_cache_limits()? == caches.config.load().stored

@@ -87,7 +87,7 @@ pub(super) fn open(tx: &mut Tx<'_>, name: &[u8], must_be_new: bool, occupied: &B
 pub(super) fn remove(tx: &mut Tx<'_>, name: &[u8]) -> Result<bool> {
     let Some(number) = number_of(tx, name)? else { return Ok(false) };
     tx.delete_range(ScanRange::all(number))?;
-    store_limit(tx, number, None)?;
+    store_limit(tx, number, None, false)?;
     tx.delete(CATALOG, &name_key(name))?;
     put(tx, &number_key(number), &[])?;
     Ok(true)

@@ -1,13 +1,17 @@
 //! CACHE.LIMIT and CACHE.STATS: the size limit and eviction policy of each database.
 
-use corering_engine::CacheLimit;
+use std::rc::Rc;
+
 use corering_engine::runtime::LocalFuture;
+use corering_engine::{CacheLimit, Error};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::eviction::{DatabaseCache, database_caches};
 use corering_resp::Request;
 use corering_resp::number::parse_bytes;
 use corering_types::args::parse_database;
 
+use crate::command::spanning::interactive::reply_to_failure;
+use crate::command::spanning::library::group_of;
 use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
 
@@ -48,7 +52,13 @@ fn limit<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
     Box::pin(async move {
         let named = |error| session.client().find_keyspace(request.arg(1)).ok().flatten().ok_or(error);
         let (keyspace, limit) = (parse_database(request.arg(1)).or_else(named)?, parse_limit(request)?);
-        session.client().set_cache_limit(keyspace, limit).await?;
+        if session.client().slots().is_some_and(|slots| slots.is_empty()) {
+            let (root, executor) =
+                (group_of(session.shared()).ok_or(Error::Closed)?, Rc::clone(&session.thread().executor));
+            root.set_cache_limit(keyspace, limit, &executor).await.map_err(reply_to_failure)?;
+        } else {
+            session.client().set_cache_limit(keyspace, limit).await?;
+        }
         let limit = limit.map_or_else(|| "none".to_owned(), |limit| format!("{} bytes, {}", limit.bytes, limit.policy));
         tracing::info!(client.address = %session.info().addr, "the cache limit of database {} is now {limit}", keyspace.0);
         session.reply().ok();

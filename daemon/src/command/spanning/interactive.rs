@@ -74,6 +74,11 @@ impl Failure {
     }
 }
 
+/// The reply to a failed call over groups that is not part of a client's transaction.
+pub fn reply_to_failure(error: corering_connect::Error) -> CommandError {
+    Failure::Span(error).into_reply(false)
+}
+
 pub async fn run(session: &mut Session, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
     let (name, group) = (entry.full_name.trim_start_matches("tx."), group_of(session.shared()).ok_or(Error::Closed)?);
     if name == "fate" || name.ends_with("prepared") {

@@ -5,7 +5,7 @@
 //! Leaves to `corering_groups`: the protocol. To the caller: permissions, which participants trust.
 
 pub mod blocking;
-mod interactive;
+pub mod interactive;
 pub mod library;
 pub mod participant;
 mod parts;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use corering_connect::groups::has_atomic_cache_limits;
 use corering_engine::services::COUNT_MAX;
 use corering_engine::slots::{SLOTS, slot_of};
 use corering_exec::cursors::ScanPosition;
@@ -91,7 +92,9 @@ impl Routing<'_> {
             "dbsize" | "client|unblock" => {
                 self.ask_all(request).await.map(|counts| self.session.reply().integer(sum(&counts)))?
             }
-            "flushdb" | "flushall" | "cache.limit" => self.ask_all(request).await.map(|_| self.session.reply().ok())?,
+            // The root group coordinates it.
+            "cache.limit" if has_atomic_cache_limits(&self.root.thread.node.groups) => return Ok(false),
+            "flushdb" | "flushall" | "cache.limit" => self.change_all(request).await?,
             "randomkey" => self.random_key(request).await?,
             "watch" => self.watch(request).await?,
             "migrate" => return self.migrate(request).await,
@@ -154,6 +157,25 @@ impl Routing<'_> {
 
     async fn ask_all(&mut self, request: Request<'_>) -> Result<Vec<Vec<u8>>, CommandError> {
         Ok(self.ask_all_by_group(request).await?.into_values().collect())
+    }
+
+    /// `CLUSTERDOWN` promises that nothing has changed, which holds only until the first group has replied.
+    async fn change_all(&mut self, request: Request<'_>) -> CommandResult {
+        let mut slot = 0;
+        while slot < SLOTS {
+            slot = match self.ask(GroupId(slot), request).await {
+                Ok((_, end)) => end,
+                Err(error) if slot > 0 && error.as_bytes().starts_with(b"CLUSTERDOWN ") => {
+                    let cause = String::from_utf8_lossy(&error.as_bytes()[b"CLUSTERDOWN ".len()..]);
+                    return Err(CommandError::text(format!(
+                        "UNKNOWN the command was executed only for the slots below {slot}: {cause}"
+                    )));
+                }
+                Err(error) => return Err(error),
+            };
+        }
+        self.session.reply().ok();
+        Ok(())
     }
 
     async fn ask_all_by_group(&mut self, request: Request<'_>) -> Result<BTreeMap<GroupId, Vec<u8>>, CommandError> {

@@ -104,6 +104,13 @@ impl Transaction {
         self.change_catalog(move |tx| keyspaces::remove(tx, &name).map(i64::from))
     }
 
+    /// Stores or removes a cache's limit at the commit. It always writes, so that two such
+    /// transactions over groups conflict in each of them.
+    pub fn set_cache_limit(&mut self, keyspace: Keyspace, limit: Option<crate::CacheLimit>) -> Result<usize> {
+        let store = self.client.limit_change(keyspace, limit, true)?;
+        self.change_catalog(move |tx| store(tx).map(|()| 0))
+    }
+
     fn change_catalog(&mut self, change: impl Fn(&mut Tx<'_>) -> Result<i64> + Send + Sync + 'static) -> Result<usize> {
         self.lock_shards.extend((0..self.client.shard_count()).map(ShardId));
         self.call_for_result(Call::new((CATALOG, ALLOCATION_KEY.into()), 0, change).map(UpdateResult::Number))
