@@ -158,9 +158,10 @@ impl HealthMonitor {
         if !is_table_damage(error) {
             return false;
         }
-        self.note_damage(error);
         let mut transferred_in = None;
         for _ in 0..REBUILD_WAIT_TICKS {
+            // The supervisor of a promotion that has failed sees no tables, and so may forget the damage.
+            self.note_damage(error);
             let status = self.group.status();
             if self.may_rebuild() || status.members.len() == 1 {
                 break;
