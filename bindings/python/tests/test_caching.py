@@ -76,6 +76,14 @@ def test_a_value_beyond_the_limit_is_refused_and_evicts_nothing(db: corering.Dat
     assert cache.stats().evicted_keys == 0 and list(db.items()) == [(key, b"small") for key in keys]
 
 
+def test_no_limit_refuses_a_load(db: corering.Database) -> None:
+    db.cache(0).set_limit(1000, "noeviction")
+    for first in (100, 200):
+        with db.load() as load:
+            load.update((b"%d" % n, bytes(100)) for n in range(first, first + 100))
+    assert len(list(db.items())) == 200
+
+
 def test_an_invalidation_refuses_the_refill(db: corering.Database) -> None:
     cache = db.cache(0)
 

@@ -220,13 +220,13 @@ impl Session {
         }
     }
 
-    pub fn admit_write(&self, write: &Write<'_>) -> Result<()> {
-        self.admit_loaded(write)?;
-        write.stored_value().map_or(Ok(()), |(keyspace, key, value)| self.admit_size(keyspace, key, value))
+    /// No limit refuses a bulk load: eviction follows it.
+    pub fn admit_loaded(&self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
+        self.admit_keyspace(keyspace, Source::Latest)?;
+        self.may_use("set", Writes, key)
     }
 
-    /// A bulk load may have values of any size: eviction follows it.
-    pub fn admit_loaded(&self, write: &Write<'_>) -> Result<()> {
+    pub fn admit_write(&self, write: &Write<'_>) -> Result<()> {
         if let Write::Put { session, .. } | Write::Update { session, .. } = write {
             self.admit_options(&[], *session)?;
         }
@@ -250,7 +250,8 @@ impl Session {
                 self.may_use_prefix(if prefix.is_empty() { "flushdb" } else { "del" }, Writes, prefix)
             }
             Write::Service { op } => self.admit_service(op),
-        }
+        }?;
+        write.stored_value().map_or(Ok(()), |(keyspace, key, value)| self.admit_size(keyspace, key, value))
     }
 
     fn admit_service(&self, op: &ServiceOp<'_>) -> Result<()> {

@@ -159,11 +159,10 @@ impl Session {
         let open = self.object::<OpenLoad>(object)?;
         let mut load = open.take()?;
         for write in decode_writes(writes) {
-            let write = write?;
-            self.admit_loaded(&write)?;
-            let Write::Put { keyspace, key, value, expiry, session: None } = write else {
+            let Write::Put { keyspace, key, value, expiry, session: None } = write? else {
                 return Err(Error::malformed());
             };
+            self.admit_loaded(keyspace, key)?;
             self.client.owns(key).then_some(()).ok_or_else(Error::malformed)?;
             load.put_async(keyspace, key, value, expiry).await?;
         }

@@ -245,7 +245,10 @@ impl Load {
         let is_full = match &mut self.state {
             State::Small(chunk) => {
                 chunk.push(keyspace, key, value, expiry);
+                // A cache's limit could refuse a batch, but never refuses tables.
+                let bytes = u32::try_from(2 * chunk.memory_bytes()).unwrap_or(u32::MAX);
                 chunk.memory_bytes() > self.small_bytes
+                    || self.client.may_have_cache_limit(keyspace) && !self.client.cache_admits(keyspace, bytes)
             }
             State::Tables(tables) => tables.buffer(keyspace, key, value, expiry),
             State::Failed(_) | State::Committing => unreachable!("the load accepts entries"),
