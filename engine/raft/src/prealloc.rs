@@ -72,19 +72,25 @@ impl SegmentPool {
         }
     }
 
-    /// Returns the next file, with capacity for a batch of `len` bytes.
-    pub async fn take(&mut self, executor: &Rc<dyn Executor>, len: u64) -> Result<PreallocatedSegment> {
+    /// Makes sure that the next file exists, with capacity for a batch of `len` bytes. A failure may be retried.
+    pub async fn reserve(&mut self, executor: &Rc<dyn Executor>, len: u64) -> Result<()> {
         self.finish_preallocation().await;
-        while let Some(spare) = self.ready.pop_front() {
-            if spare.capacity >= len {
-                return Ok(spare);
-            }
-            let dir = self.dir.clone();
+        while self.ready.front().is_some_and(|spare| spare.capacity < len) {
+            let (dir, spare) = (self.dir.clone(), self.ready.pop_front().expect("the front was checked"));
             off_core(&**executor, move || dir.discard(spare)).await?;
         }
-        let spare = self.dir.preallocate(executor, self.next_sequence, len).await?;
-        self.next_sequence = spare.sequence + 1;
-        Ok(spare)
+        if self.ready.is_empty() {
+            let spare = self.dir.preallocate(executor, self.next_sequence, len).await?;
+            self.next_sequence = spare.sequence + 1;
+            self.ready.push_back(spare);
+        }
+        Ok(())
+    }
+
+    /// Returns the next file, with capacity for a batch of `len` bytes.
+    pub async fn take(&mut self, executor: &Rc<dyn Executor>, len: u64) -> Result<PreallocatedSegment> {
+        self.reserve(executor, len).await?;
+        Ok(self.ready.pop_front().expect("a file was reserved"))
     }
 
     /// Recycles or removes the file of a compacted segment, durably: the next open would treat a

@@ -353,6 +353,15 @@ impl RaftStore {
         Arc::clone(&self.entry_index)
     }
 
+    /// Allocates the disk space that the request needs. It writes nothing to the log, so a failure may be retried.
+    pub async fn reserve(&mut self, executor: &Rc<dyn Executor>, request: &WriteRequest) -> Result<()> {
+        let len = LogBatch::disk_len_with(&request.entries, self.dir.fs.cipher()) as u64;
+        if request.entries.is_empty() || self.has_capacity_for(len) {
+            return Ok(());
+        }
+        self.pool.reserve(executor, len).await
+    }
+
     /// Writes the request durably.
     pub async fn write(&mut self, executor: &Rc<dyn Executor>, request: &WriteRequest) -> Result<()> {
         if let Some(hard_state) = request.hard_state {

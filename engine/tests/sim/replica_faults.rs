@@ -204,6 +204,32 @@ fn replicas_survive_disks_that_another_program_fills() {
     for_each_seed(0..3, |seed| run_with(seed, scenario));
 }
 
+/// After a start, the first entry needs a new segment.
+#[test]
+fn a_replica_waits_for_the_space_of_a_log_segment() {
+    let scenario = |group: &TestCluster, rng: &mut Rng| {
+        start_quiet(group, 0..NODES);
+        group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
+        put(group, 0..20)?;
+        group.run_for(1000 * MS)?;
+        let (leader, _) = group.shared.leader().ok_or("there is no leader")?;
+        let follower = (leader + 1 + rng.index(2)) % NODES;
+        restart(group, follower);
+        group.run_for(3000 * MS)?;
+        let machine = group.shared.world.machine(node(follower));
+        machine.set_capacity(Some(machine.disk(|disk| disk.bytes_used())));
+        group.run_for(3000 * MS)?;
+        if put(group, 20..25)?.is_some() {
+            return Err("one full disk has stopped writes".to_owned());
+        }
+        machine.set_capacity(None);
+        group.wait_until("the replica does not vote again", ClusterState::has_converged)?;
+        transfer_leadership(group, follower)?;
+        if read(group, 0..25)? > 0 { Err("values are damaged".to_owned()) } else { converge(group) }
+    };
+    for_each_seed(0..3, |seed| run_with(seed, scenario));
+}
+
 #[derive(Clone, Copy)]
 enum TablePart {
     Block,

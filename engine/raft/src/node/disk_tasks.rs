@@ -3,6 +3,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corering_base::error::Result;
 use corering_runtime::{Clock, Executor};
@@ -18,6 +19,7 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 /// After this time without a write the extent of the log is saved, so that damage to the last batch
 /// is not mistaken for a torn write. A busy log avoids the two syncs.
 const IDLE_NS: u64 = 200_000_000;
+const SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The work of one round of the writer.
 struct WriterRound {
@@ -70,7 +72,10 @@ pub(super) async fn run_writer(shared: &Arc<NodeShared>, executor: Rc<dyn Execut
             round.compaction.is_none() && !store.has_compacted_segment() && !store.exceeds_retention(round.retention);
         let kind =
             if is_one_batch && has_no_cleanup && !round.saves_record { WriteKind::OneBatch } else { WriteKind::Other };
-        if let Err(error) = run_round(store, &executor, round).await {
+        if let Err(error) = run_round(shared, store, &executor, round).await {
+            if error.is_no_space() && shared.state.lock().is_stopped() {
+                return;
+            }
             transfer_after_write_failure(shared).await;
             shared.fail(error);
             return;
@@ -107,12 +112,48 @@ async fn transfer_after_write_failure(shared: &Arc<NodeShared>) {
     }
 }
 
-async fn run_round(store: &mut RaftStore, executor: &Rc<dyn Executor>, round: WriterRound) -> Result<()> {
+/// Waits until the disk has space for the request, or the node stops. Meanwhile the write counts as in flight,
+/// so the group treats this replica like one with a stalled disk.
+async fn await_space(
+    shared: &NodeShared,
+    store: &mut RaftStore,
+    executor: &Rc<dyn Executor>,
+    request: &WriteRequest,
+) -> Result<()> {
+    let mut has_waited = false;
+    loop {
+        match store.reserve(executor, request).await {
+            Err(error) if error.is_no_space() && !shared.state.lock().is_stopped() => {
+                if store.has_retained() {
+                    store.remove_oldest_retained(executor).await?;
+                    continue;
+                }
+                if !std::mem::replace(&mut has_waited, true) {
+                    tracing::error!(%error, "this replica stores no entries until its disk has space for the Raft log");
+                }
+                executor.sleep(SPACE_RETRY_INTERVAL).await;
+            }
+            Ok(()) if has_waited => {
+                tracing::info!("the disk has space for the Raft log again");
+                return Ok(());
+            }
+            result => return result,
+        }
+    }
+}
+
+async fn run_round(
+    shared: &NodeShared,
+    store: &mut RaftStore,
+    executor: &Rc<dyn Executor>,
+    round: WriterRound,
+) -> Result<()> {
     let WriterRound { request, compaction, retention, saves_record } = round;
     if saves_record {
         store.save(executor).await?;
     }
     if let Some(request) = request {
+        await_space(shared, store, executor, &request).await?;
         store.write(executor, &request).await?;
     }
     store.retire_oldest(executor, retention).await?;
