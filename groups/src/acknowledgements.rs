@@ -20,7 +20,7 @@ pub enum Unready {
     /// It has a damaged table, and so may be unable to lead.
     Damaged,
     /// Its disk completes no write, although it may lack no entry.
-    HungDisk,
+    FaultyDisk,
 }
 
 /// Times are by the monotonic clock, in nanoseconds.

@@ -83,14 +83,14 @@ impl Groups {
             let mut members = view.groups.values().map(|group| &group.members);
             members.any(|it| it.voters.len() < policy.replicas && it.learners.contains(node))
         });
-        let hung = self.nodes_with_hung_disks();
+        let faulty = self.nodes_with_faulty_disks();
         let worked_at_ns = &mut self.balancer.lock().worked_at_ns;
         let nodes = members.iter().map(|member| {
             let (at_ns, report) = (worked_at_ns.entry(member.node).or_insert(now_ns), view.nodes.get(&member.node));
-            let is_hung = hung.contains(&member.node);
-            *at_ns = report.filter(|_| !is_hung).map_or(0, |(_, at_ns)| *at_ns).max(*at_ns);
+            let is_faulty = faulty.contains(&member.node);
+            *at_ns = report.filter(|_| !is_faulty).map_or(0, |(_, at_ns)| *at_ns).max(*at_ns);
             let silent_ns = now_ns.saturating_sub(*at_ns);
-            let state = match self.is_reporting(view, member.node) && !is_hung {
+            let state = match self.is_reporting(view, member.node) && !is_faulty {
                 _ if !self.env.may_hold_data(member) => NodeState::Leaving,
                 true => NodeState::Active,
                 false if u128::from(silent_ns) > policy.rebuild_after.as_nanos() => NodeState::Leaving,
@@ -222,12 +222,12 @@ impl Groups {
         let (view, now_ns) = (self.view(), self.now_ns());
         let layout = self.layout(&view);
         let is_recent = |at_ns: u64| now_ns - at_ns < ORDER_TIMEOUT * self.failover_ns();
-        let hung = self.nodes_with_hung_disks();
+        let faulty = self.nodes_with_faulty_disks();
         let in_force = {
             let mut balancer = self.balancer.lock();
             balancer.requested.retain(|slots| view.groups.values().any(|group| group.slots == *slots));
             balancer.recent.retain(|(_, at_ns)| is_recent(*at_ns));
-            let is_up = |node: &NodeId| self.is_reporting(&view, *node) && !hung.contains(node);
+            let is_up = |node: &NodeId| self.is_reporting(&view, *node) && !faulty.contains(node);
             balancer.orders.retain(|(order, at_ns)| stays_in_force(&view, &layout, *order, is_recent(*at_ns), is_up));
             balancer.orders()
         };

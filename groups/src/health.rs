@@ -38,8 +38,13 @@ impl LocalReplica {
     pub fn unready(&self, status: &RaftStatus) -> Vec<(ReplicaId, Unready)> {
         let mut unready = self.acknowledgements.lock().unready(status, self.host.clock().monotonic_ns());
         unready.extend(self.monitor.damaged(status).into_iter().map(|id| (id, Unready::Damaged)));
-        unready.extend(self.raft.hung_disks().into_iter().map(|id| (id, Unready::HungDisk)));
+        unready.extend(self.raft.faulty_disks().into_iter().map(|id| (id, Unready::FaultyDisk)));
         unready
+    }
+
+    /// The cause, if this node's disk is faulty.
+    pub fn disk_fault(&self) -> Option<String> {
+        self.disk_probe.fault(self.host.clock().monotonic_ns())
     }
 
     pub(crate) fn unready_voters(&self) -> Vec<NodeId> {
@@ -65,18 +70,18 @@ impl Groups {
         damaged.map(|replica| replica.group).collect()
     }
 
-    /// The running nodes whose disks hang. Only the root group's leader knows of others than itself.
-    pub fn nodes_with_hung_disks(&self) -> Vec<NodeId> {
-        let (status, hung) = (self.root.raft.status(), self.root.raft.hung_disks());
+    /// The running nodes whose disks are faulty. Only the root group's leader knows of others than itself.
+    pub fn nodes_with_faulty_disks(&self) -> Vec<NodeId> {
+        let (status, faulty) = (self.root.raft.status(), self.root.raft.faulty_disks());
         let is_silent = |id| status.since_last_contact.iter().any(|it| it.0 == id && it.1 > UNRESPONSIVE_AFTER);
-        status.members.iter().filter(|it| hung.contains(&it.id) && !is_silent(it.id)).map(|it| it.node).collect()
+        status.members.iter().filter(|it| faulty.contains(&it.id) && !is_silent(it.id)).map(|it| it.node).collect()
     }
 
     /// Covers all slots, in order. The `unreachable` nodes count as silent at once.
     pub fn health(&self, view: &View, unreachable: &[NodeId]) -> Vec<GroupHealth> {
         let is_up = |node| self.is_reporting(view, node) && !unreachable.contains(&node);
         if self.is_grown() {
-            assess_all(view, self.policy(view).replicas, &is_up, &self.broken_links(), &self.nodes_with_hung_disks())
+            assess_all(view, self.policy(view).replicas, &is_up, &self.broken_links(), &self.nodes_with_faulty_disks())
         } else {
             Vec::new()
         }
@@ -95,9 +100,10 @@ fn assess_all(
     replicas: usize,
     is_up: &dyn Fn(NodeId) -> bool,
     broken: &[Link],
-    hung: &[NodeId],
+    faulty: &[NodeId],
 ) -> Vec<GroupHealth> {
-    let mut all = Vec::from_iter(view.groups.values().map(|group| assess(view, group, replicas, is_up, broken, hung)));
+    let mut all =
+        Vec::from_iter(view.groups.values().map(|group| assess(view, group, replicas, is_up, broken, faulty)));
     all.extend(view.slot_map().gaps().map(|slots| {
         let problems = vec!["no running node reports a replica".to_owned()];
         GroupHealth {
@@ -120,14 +126,14 @@ fn assess(
     replicas: usize,
     is_up: &dyn Fn(NodeId) -> bool,
     broken: &[Link],
-    hung: &[NodeId],
+    faulty: &[NodeId],
 ) -> GroupHealth {
     let (id, voters) = (GroupId::of(group.slots), &group.members.voters);
     let is_cut_off = |node: &NodeId| !is_up(*node) && broken.iter().any(|(_, unheard)| unheard == node);
     let problem = |node: &NodeId| match *node {
         node if is_cut_off(&node) => Some(format!("node {node} runs behind a broken link")),
         node if !is_up(node) => Some(format!("node {node} is silent")),
-        node if hung.contains(&node) => Some(format!("the disk of node {node} hangs")),
+        node if faulty.contains(&node) => Some(format!("the disk of node {node} is faulty")),
         node if view.replica(node, id).is_none() => Some(format!("node {node} runs no replica")),
         node if group.members.unready.contains(&node) => Some(format!("the replica on node {node} is not ready")),
         node if broken.contains(&(node, node)) => Some(format!("node {node} accepts no connections")),
@@ -154,7 +160,7 @@ fn assess(
     let stores_nothing = |node: &&NodeId| {
         let is_cut_from_leader =
             broken.iter().any(|(one, other)| [(*one, Some(*other)), (*other, Some(*one))].contains(&(**node, leader)));
-        group.members.unready.contains(node) && (!is_up(**node) || hung.contains(node) || is_cut_from_leader)
+        group.members.unready.contains(node) && (!is_up(**node) || faulty.contains(node) || is_cut_from_leader)
     };
     GroupHealth {
         slots: group.slots,

@@ -281,8 +281,8 @@ impl Groups {
             }
             let cleaned = without_strays(&status.members, order, self.config.replicas);
             stray_ticks = if cleaned.is_some() { stray_ticks + 1 } else { 0 };
-            let hung = leader.raft.hung_disks();
-            let is_fit = |member: &Member| self.is_caught_up(&status, recent, member) && !hung.contains(&member.id);
+            let faulty = leader.raft.faulty_disks();
+            let is_fit = |member: &Member| self.is_caught_up(&status, recent, member) && !faulty.contains(&member.id);
             let step = order.and_then(|order| next_step(&status, order, is_fit));
             match step.or(cleaned.filter(|_| stray_ticks > STRAY_TICKS).map(Step::Change)) {
                 Some(Step::Transfer(to)) => return Resignation::Transfer(Some(to)),

@@ -70,7 +70,7 @@ impl LocalReplica {
         let (local, tasks) = LocalReplica::load(group, host, peers, options, Arc::default())?;
         local.start(tasks, executor);
         if !planted(Canary::SkipDiskProbe) {
-            local.disk_probe.start(&*local.host, executor);
+            local.disk_probe.start(&*local.host, executor, options.segment_bytes);
         }
         Ok(local)
     }

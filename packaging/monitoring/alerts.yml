@@ -80,11 +80,11 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "One more failure stops writes. Start or replace the unreachable node." }
-      - alert: CoreringDiskHangs
-        expr: max by (job, node) (corering_cluster_node_disk_hangs) > 0
+      - alert: CoreringDiskFaulty
+        expr: max by (job, node) (corering_cluster_node_disk_faulty) > 0
         for: 30s
         labels: { severity: critical }
-        annotations: { summary: "A node's disk completes no writes. Repair it, or remove the node." }
+        annotations: { summary: "A node's disk hangs or refuses new files. Repair it, or remove the node." }
       - alert: CoreringElectsOften
         expr: delta(corering_cluster_term[15m]) > 3
         labels: { severity: warning }

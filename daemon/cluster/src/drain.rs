@@ -62,8 +62,8 @@ fn plan_drain(members: &Members, caught_up: &[ReplicaId], target: &Member) -> Re
 pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let (status, mut caught_up) = members::await_caught_up(node)?;
     let target = members::find(&status, name).map_err(Refusal::Refused)?;
-    // A full or hung disk keeps a node behind for good, and draining moves its replicas away.
-    let stays_behind = !target.is_voter || node.root_group.hung_disks().contains(&target.id);
+    // A full or faulty disk keeps a node behind for good, and draining moves its replicas away.
+    let stays_behind = !target.is_voter || node.root_group.faulty_disks().contains(&target.id);
     let is_behind = stays_behind && !caught_up.contains(&target.id) && !members::is_unresponsive(&status, target);
     caught_up.extend(is_behind.then_some(target.id));
     if node.root_group.feature_level() < FeatureLevel::RAFT_RS {

@@ -36,8 +36,8 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["makes_backups"] = node.makes_backups().into();
     message["unreachable"] = unreachable_nodes(node).iter().map(|number| number.0).collect();
     message["damaged_groups"] = node.groups.damaged_groups().iter().map(|group| group.0).collect();
+    message["disk_fault"] = node.groups.root.disk_fault().into();
     let status = node.root_group.status();
-    message["has_hung_disk"] = node.root_group.hung_disks().contains(&status.id).into();
     if status.leader == Some(status.id) {
         // A message has no room to describe each node twice, so a member names its place in `others`.
         let describe = |member: &Member| {
@@ -85,7 +85,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| peer.damaged_groups = damaged.into_iter().map(GroupId).collect());
     peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
     peers.update_peer(from, |peer| peer.makes_backups = message["makes_backups"] == true);
-    peers.update_peer(from, |peer| peer.has_hung_disk = message["has_hung_disk"] == true);
+    peers.update_peer(from, |peer| peer.disk_fault = message["disk_fault"].as_str().map(str::to_owned));
     // Older releases send no such list.
     if let Ok(there) = serde_json::from_value::<Vec<u16>>(message["unreachable"].clone()) {
         let (there, here) = (Vec::from_iter(there.into_iter().map(NodeId)), unreachable_nodes(node));

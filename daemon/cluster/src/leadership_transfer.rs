@@ -22,10 +22,10 @@ pub type ReleaseClients = Box<dyn FnOnce() + Send>;
 
 /// The other voters whose disks work, and that responded within half of `failover`, as Raft requires.
 fn candidates<'a>(node: &Node, status: &'a RaftStatus) -> impl Iterator<Item = &'a Member> + use<'a> {
-    let (failover, hung) = (node.failover, node.root_group.hung_disks());
+    let (failover, faulty) = (node.failover, node.root_group.faulty_disks());
     let is_responsive = move |id| members::since_last_contact(status, id).is_some_and(|time| time < failover / 2);
     let voters = status.members.iter().filter(|member| member.is_voter && member.id != status.id);
-    voters.filter(move |member| is_responsive(member.id) && !hung.contains(&member.id))
+    voters.filter(move |member| is_responsive(member.id) && !faulty.contains(&member.id))
 }
 
 /// The best candidate for leadership. A drained node is chosen only if there is no other.
@@ -61,8 +61,8 @@ pub fn start_by_name(node: &Arc<Node>, name: &str) -> Result<(), String> {
     if node.groups.root.monitor.damaged(&status).contains(&successor.id) {
         return Err(format!("node {} cannot become the leader: it has a damaged table", successor.node));
     }
-    if node.groups.nodes_with_hung_disks().contains(&successor.node) {
-        return Err(format!("node {} cannot become the leader: its disk hangs", successor.node));
+    if node.groups.nodes_with_faulty_disks().contains(&successor.node) {
+        return Err(format!("node {} cannot become the leader: its disk is faulty", successor.node));
     }
     if candidates(node, &status).all(|other| other.id != successor.id) {
         return Err(format!("node {} cannot become the leader: it is not a voter or does not respond", successor.node));

@@ -85,8 +85,8 @@ pub fn await_caught_up(node: &Node) -> Result<(RaftStatus, Vec<ReplicaId>), Refu
             since_last_contact(&status, id).is_some_and(|time| time < waited)
                 && match_index(&status, id) >= Some(initial.log_range.1)
         };
-        let hung = node.root_group.hung_disks();
-        let ids = status.members.iter().map(|member| member.id).filter(|id| !hung.contains(id));
+        let faulty = node.root_group.faulty_disks();
+        let ids = status.members.iter().map(|member| member.id).filter(|id| !faulty.contains(id));
         let caught_up: Vec<ReplicaId> = ids.clone().filter(|id| *id == status.id || is_caught_up(*id)).collect();
         if timed_out || is_committed && caught_up.len() == ids.count() {
             return Ok((status, caught_up));
@@ -340,13 +340,13 @@ mod tests {
 
     #[test]
     fn writes_have_stopped_if_no_quorum_stores_entries() {
-        use Unready::{Behind, Damaged, HungDisk, Silent};
+        use Unready::{Behind, Damaged, FaultyDisk, Silent};
         let status = status(&[(1, true, 0), (2, true, 9), (3, true, 9), (4, false, 9)]);
         for (unready, are_stopped) in [
-            (&[(2, Silent), (4, HungDisk)][..], false),
-            (&[(2, Behind), (2, HungDisk)], false),
+            (&[(2, Silent), (4, FaultyDisk)][..], false),
+            (&[(2, Behind), (2, FaultyDisk)], false),
             (&[(2, Silent), (3, Damaged)], false),
-            (&[(2, Silent), (3, HungDisk)], true),
+            (&[(2, Silent), (3, FaultyDisk)], true),
             (&[(2, Behind), (3, Behind)], true),
         ] {
             let unready = Vec::from_iter(unready.iter().map(|(id, why)| (ReplicaId(*id), *why)));

@@ -29,7 +29,7 @@ const SLOW_VOTERS: &str = "all nodes respond, so elections may be timing out: lo
 pub enum ProblemKind {
     Unreachable,
     Unresponsive,
-    HungDisk,
+    FaultyDisk,
     /// The node requires less of clients than this node, or more.
     Protection,
     OtherUsers,
@@ -40,8 +40,9 @@ pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKi
     let (mut problems, own_protection) = (BTreeMap::new(), node.peers.access.get().protection());
     let own_name =
         members::own_member(status).map_or_else(|| "this node".to_owned(), |own| format!("node {}", own.node));
-    // Only a leader learns of them from heartbeats.
-    let mut hung = node.groups.nodes_with_hung_disks();
+    // Only a leader learns of them from heartbeats, which do not carry the cause.
+    let mut faulty = BTreeMap::from_iter(node.groups.nodes_with_faulty_disks().into_iter().map(|it| (it, None)));
+    faulty.extend(node.groups.own_node().zip(node.groups.root.disk_fault().map(Some)));
     for (number, info) in node.peers.others() {
         let Some(number) = number else { continue };
         let (peer, name) = (node.peers.peer(&info.key), format!("node {number} at {}", info.cluster_address));
@@ -51,8 +52,10 @@ pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKi
         } else if replicas.all(|member| members::is_unresponsive(status, member)) {
             problems.insert((number, ProblemKind::Unresponsive), format!("{name} does not acknowledge heartbeats"));
         }
-        let is_reported_hung = peer.has_hung_disk && peer.unreachable.is_none() && status.leader != Some(status.id);
-        hung.extend(is_reported_hung.then_some(number));
+        let is_current = peer.unreachable.is_none() && status.leader != Some(status.id);
+        if peer.disk_fault.is_some() && (is_current || faulty.contains_key(&number)) {
+            faulty.insert(number, peer.disk_fault.clone());
+        }
         // Reports about users lag behind the catalog, which makes them equal.
         let has_catalog = node.catalog.version() > 0;
         let shortfall = if has_catalog { Protection::transport_shortfall } else { Protection::shortfall };
@@ -69,8 +72,10 @@ pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKi
             problems.insert((number, ProblemKind::OtherUsers), text);
         }
     }
-    let describe_hang = |number| ((number, ProblemKind::HungDisk), format!("the disk of node {number} hangs"));
-    problems.extend(hung.into_iter().map(describe_hang));
+    for (number, cause) in faulty {
+        let cause = cause.as_deref().unwrap_or("see its log");
+        problems.insert((number, ProblemKind::FaultyDisk), format!("the disk of node {number} is faulty: {cause}"));
+    }
     problems
 }
 
@@ -81,7 +86,7 @@ struct ClusterMonitor {
     /// The latest check of each node. The key `None` is for the seeds.
     checks: HashMap<Option<Fingerprint>, (Instant, JoinHandle<()>)>,
     problems: BTreeMap<(NodeId, ProblemKind), Instant>,
-    last_warning: Option<Instant>,
+    last_warnings: BTreeMap<ProblemKind, Instant>,
     last_transfer: Option<Instant>,
     leader: Option<(NodeId, Term)>,
     /// When the leader was lost, and whether that was logged.
@@ -102,7 +107,7 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
         seed,
         checks: HashMap::new(),
         problems: BTreeMap::new(),
-        last_warning: None,
+        last_warnings: BTreeMap::new(),
         last_transfer: None,
         leader: None,
         leaderless: None,
@@ -217,7 +222,7 @@ impl ClusterMonitor {
                 ProblemKind::Unresponsive => {
                     current.contains_key(&(*node, ProblemKind::Unreachable)) || status.leader != Some(status.id)
                 }
-                ProblemKind::HungDisk => [ProblemKind::Unreachable, ProblemKind::Unresponsive]
+                ProblemKind::FaultyDisk => [ProblemKind::Unreachable, ProblemKind::Unresponsive]
                     .iter()
                     .any(|it| current.contains_key(&(*node, *it))),
                 ProblemKind::Protection => current.contains_key(&(*node, ProblemKind::OtherUsers)),
@@ -227,7 +232,7 @@ impl ClusterMonitor {
                 let resolution = match kind {
                     ProblemKind::Unreachable => "is reachable again",
                     ProblemKind::Unresponsive => "acknowledges heartbeats again",
-                    ProblemKind::HungDisk => "has a working disk again",
+                    ProblemKind::FaultyDisk => "has a working disk again",
                     ProblemKind::Protection | ProblemKind::OtherUsers => {
                         "has the same users and TLS settings as this node again"
                     }
@@ -241,10 +246,10 @@ impl ClusterMonitor {
                 continue;
             }
             self.problems.insert(problem, Instant::now());
-            if self.last_warning.is_some_and(|last| last.elapsed() < WARNING_GAP) {
+            if self.last_warnings.get(&problem.1).is_some_and(|last| last.elapsed() < WARNING_GAP) {
                 tracing::info!("{text}");
             } else {
-                self.last_warning = Some(Instant::now());
+                self.last_warnings.insert(problem.1, Instant::now());
                 tracing::warn!("{text}");
             }
         }

@@ -429,14 +429,16 @@ impl Cluster for Node {
         });
         let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::Unreachable);
         let (unready, mut behind) = (self.groups.root.unready(&status), Vec::new());
-        let stopped = members::describe_stopped_writes(&status, &unready);
-        let hung = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::HungDisk);
-        let hung_disks = Vec::from_iter(hung.map(|(node, _)| node.0));
+        let full = self.groups.root.monitor.refuses_writes_for().filter(|_| status.leader == Some(status.id));
+        let stopped = members::describe_stopped_writes(&status, &unready)
+            .or(full.map(|node| format!("writes other than deletes are refused: the disk of node {node} is full")));
+        let faulty = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::FaultyDisk);
+        let faulty_disks = Vec::from_iter(faulty.map(|(node, _)| node.0));
         for member in status.members.clone() {
             let is = |state| unready.contains(&(member.id, state));
             if is(Unready::Silent) || unreachable.clone().any(|(node, _)| *node == member.node) {
                 members::mark_unresponsive(&mut status, member.id);
-            } else if is(Unready::Behind) && member.is_voter && !hung_disks.contains(&member.node.0) {
+            } else if is(Unready::Behind) && member.is_voter && !faulty_disks.contains(&member.node.0) {
                 behind.push(member.node.0);
             }
         }
@@ -444,7 +446,7 @@ impl Cluster for Node {
             .iter()
             .map(|node| format!("node {node} is more than {UNRESPONSIVE_AFTER:?} behind in storing its log"));
         let mut weak = Vec::from_iter(slow);
-        behind.extend(&hung_disks);
+        behind.extend(&faulty_disks);
         let damaged = Vec::from_iter(status.members.iter().filter(|it| unready.contains(&(it.id, Unready::Damaged))));
         let has_damaged_voter = damaged.iter().any(|member| member.is_voter);
         for Member { node, is_voter, .. } in damaged {
@@ -490,7 +492,7 @@ impl Cluster for Node {
         report = ClusterReport {
             algorithm: self.root_group.algorithm(),
             unreachable: unreachable.map(|(node, _)| node.0).collect(),
-            hung_disks,
+            faulty_disks,
             warnings: problems.into_values().chain(weak).chain(rebuilds).chain(quarantine).chain(upgrade).collect(),
             ..report
         };

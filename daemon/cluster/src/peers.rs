@@ -62,7 +62,8 @@ pub struct PeerState {
     pub has_other_users: bool,
     pub refuses_writes: bool,
     pub makes_backups: bool,
-    pub has_hung_disk: bool,
+    /// The cause, if its disk is faulty.
+    pub disk_fault: Option<String>,
     pub damaged_groups: Vec<GroupId>,
     /// Identifies the peer's process. Older releases report none.
     pub run: Option<u64>,

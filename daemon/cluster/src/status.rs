@@ -87,13 +87,13 @@ pub struct ClusterReport {
     pub spare_voters: usize,
     /// At the leader: some group has a leader, but no quorum that stores entries.
     pub are_writes_stopped: bool,
-    /// The numbers of the nodes with a hung disk, or with a voter on which its group cannot rely.
+    /// The numbers of the nodes with a faulty disk, or with a voter on which its group cannot rely.
     pub unready: Vec<u16>,
     pub transfers: Vec<TransferReport>,
     /// The numbers of the nodes that this one cannot reach.
     pub unreachable: Vec<u16>,
-    /// The numbers of the nodes whose disks hang.
-    pub hung_disks: Vec<u16>,
+    /// The numbers of the nodes whose disks are faulty.
+    pub faulty_disks: Vec<u16>,
     /// A sentence for each problem with a node.
     pub warnings: Vec<String>,
     /// Empty until the cluster has grown.

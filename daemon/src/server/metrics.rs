@@ -22,7 +22,6 @@ use corering_cluster::chaos::{Chaos, FaultKind};
 use corering_cluster::node::Node;
 use corering_cluster::status::{Cluster as _, ClusterReport, NodeRole};
 use corering_cluster::transfer::SnapshotTransfer;
-use corering_engine::raft::RaftGroup as _;
 use corering_engine::shard::stages::Stage;
 use corering_engine::{Engine, ShardStats};
 use parking_lot::Mutex;
@@ -143,25 +142,29 @@ fn is_ready(sources: &MetricSources) -> bool {
     let Some((node, _)) = &sources.node else {
         return sources.server.upgrade().is_some_and(|it| !it.services.is_stopping() && !it.replica.is_incomplete());
     };
-    // Any thread of a node with a hung disk may come to wait for it.
-    let has_hung_disk = |node: &Node| node.root_group.hung_disks().contains(&node.root_group.status().id);
-    node.upgrade().is_some_and(|node| !has_hung_disk(&node) && node.report().leader().is_some())
+    !has_faulty_disk(sources) && node.upgrade().is_some_and(|node| node.report().leader().is_some())
+}
+
+/// Any thread of such a node may come to wait for the disk, and hold a shard meanwhile.
+fn has_faulty_disk(sources: &MetricSources) -> bool {
+    let node = sources.node.as_ref().and_then(|(node, _)| node.upgrade());
+    node.is_some_and(|node| node.groups.root.disk_fault().is_some())
 }
 
 fn render(sources: &MetricSources) -> Option<String> {
     let mut text = Exposition::default();
     // A connection may still hold the state of a term that has ended.
     let server = sources.server.upgrade().filter(|shared| shared.cluster.is_none() || !shared.services.is_stopping());
-    let is_serving = server.is_some();
+    let (is_serving, reads_shards) = (server.is_some(), !has_faulty_disk(sources));
     if let Some(shared) = server.clone().or_else(|| sources.clients.upgrade()) {
         write_server(&shared, &mut text);
         write_commands(&shared, &mut text);
     }
     let grown = sources.clients.upgrade().filter(|shared| shared.grown_cluster().is_some());
-    if let Some(shared) = &grown {
+    if let Some(shared) = grown.as_ref().filter(|_| reads_shards) {
         write_process(&shared.services.settings().dir, &mut text);
         groups::write_engines(shared, &mut sources.sums.lock(), &mut text);
-    } else if let Some(shared) = server {
+    } else if let Some(shared) = server.filter(|_| reads_shards) {
         services::write(&shared.engine.client().ignoring_intents(), &mut text);
         write_process(&shared.services.settings().dir, &mut text);
         write_refusal(shared.stats.refuses_writes() || shared.replica.stop_cause().is_some(), &mut text);
@@ -176,7 +179,7 @@ fn render(sources: &MetricSources) -> Option<String> {
     }
     if let Some((node, _)) = &sources.node {
         let (node, transfer) = (node.upgrade(), sources.transfer.upgrade());
-        let follower = node.as_deref().filter(|_| !is_serving && grown.is_none());
+        let follower = node.as_deref().filter(|_| reads_shards && !is_serving && grown.is_none());
         for (name, help, value) in super::node_metrics::gauges(follower, transfer.as_deref()) {
             text.single(name, GAUGE, help, value);
         }
@@ -222,13 +225,13 @@ fn write_cluster(report: &ClusterReport, text: &mut Exposition) {
     text.single("corering_cluster_voters", GAUGE, "Number of voters, including the leader.", voters().count());
     text.single("corering_cluster_agreed_entry", GAUGE, "Raft commit index known to this node.", report.commit_index);
     text.family(
-        "corering_cluster_node_disk_hangs",
+        "corering_cluster_node_disk_faulty",
         GAUGE,
-        "1 while a write to the node's disk has waited for 2 s or more.",
+        "1 while the node's disk has hung, or refused new files, for 2 s or more.",
     );
     for number in BTreeSet::from_iter(report.nodes.iter().map(|node| node.number)) {
-        let hangs = report.hung_disks.contains(&number);
-        text.sample("corering_cluster_node_disk_hangs", &[("node", &number.to_string())], u8::from(hangs));
+        let is_faulty = report.faulty_disks.contains(&number);
+        text.sample("corering_cluster_node_disk_faulty", &[("node", &number.to_string())], u8::from(is_faulty));
     }
     groups::write_totals(report, text);
     // Only the leader has contact with all nodes.

@@ -73,13 +73,11 @@ fn run_on(words: &[&str], dir: &Path) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-#[test]
-fn full_disks_refuse_writes_and_nodes_restart_on_them() {
-    const LEN: usize = 200_000;
-    let shape = DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
-    let disks = (0..NODES).map(|_| SmallDisk::create("full_disks_refuse_writes_and_nodes_restart_on_them", &shape));
-    let Some(disks) = disks.collect::<Option<Vec<_>>>() else { return };
-    let mut cluster = Cluster::bootstrap_after(&[], |cluster| {
+/// The disks come first, so that they are dropped after the nodes.
+fn on_small_disks(test: &str, shape: &DiskSpec) -> Option<(Vec<SmallDisk>, Cluster)> {
+    let disks = (0..NODES).map(|_| SmallDisk::create(test, shape));
+    let disks = disks.collect::<Option<Vec<_>>>()?;
+    let cluster = Cluster::bootstrap_after(&[], |cluster| {
         cluster.stop(0);
         std::fs::remove_dir_all(cluster.dir(0)).unwrap();
         for (node, disk) in disks.iter().enumerate() {
@@ -88,6 +86,17 @@ fn full_disks_refuse_writes_and_nodes_restart_on_them() {
         }
         cluster.start(0, &[]);
     });
+    Some((disks, cluster))
+}
+
+#[test]
+fn full_disks_refuse_writes_and_nodes_restart_on_them() {
+    const LEN: usize = 200_000;
+    let shape = DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
+    let Some((disks, mut cluster)) = on_small_disks("full_disks_refuse_writes_and_nodes_restart_on_them", &shape)
+    else {
+        return;
+    };
     let mut stored = 0;
     // A refusal may be temporary: a memtable flush frees log space.
     for _ in 0..4 {
@@ -118,6 +127,38 @@ fn full_disks_refuse_writes_and_nodes_restart_on_them() {
         until("writes resume", || !set(&cluster, n, LEN).is_error());
     }
     assert!(cluster.nodes.iter_mut().flatten().all(Server::is_running), "{}", cluster.logs());
+}
+
+#[test]
+fn a_node_whose_directory_was_deleted_is_not_relied_on() {
+    let cluster = Cluster::new(&[]);
+    transfer_leadership(&cluster, 0);
+    await_status(&cluster, "1 of 3 voters can fail");
+    // The node creates files meanwhile.
+    until("the directory is gone", || std::fs::remove_dir_all(cluster.dir(2)).is_ok());
+    await_status(&cluster, "the disk of node 2 is faulty: files cannot be created");
+    let refusal = cluster.run(&["cluster", "drain", "1"]).unwrap_err();
+    assert!(refusal.contains("writes would stop without node 1"), "{refusal}");
+}
+
+#[test]
+fn the_status_fails_while_full_disks_refuse_writes() {
+    let shape = DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
+    let Some((disks, cluster)) = on_small_disks("the_status_fails_while_full_disks_refuse_writes", &shape) else {
+        return;
+    };
+    await_status(&cluster, "1 of 3 voters can fail");
+    assert!(!set(&cluster, 0, 100).is_error());
+    let fillers = Vec::from_iter(disks.iter().map(|disk| disk.path().join("filler")));
+    for filler in &fillers {
+        assert!(std::fs::write(filler, vec![1; 80 << 20]).is_err());
+    }
+    await_status(&cluster, "writes other than deletes are refused: the disk of node");
+    assert_eq!(corering(&["cluster", "--port", &cluster.port(0).to_string()]).status.code(), Some(1));
+
+    fillers.iter().for_each(|filler| std::fs::remove_file(filler).unwrap());
+    await_status(&cluster, "1 of 3 voters can fail");
+    assert!(!set(&cluster, 1, 100).is_error() && has_value(&cluster, 0, 100));
 }
 
 #[test]

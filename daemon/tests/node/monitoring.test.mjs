@@ -28,7 +28,7 @@ const FAULTS = [
     ["RunsOutOfFiles", /max_fds/, "10+0"],
     ["HasNoLeader", /has_leader/, "0+0"],
     ["CannotLoseANode", /spare_voters/, "0+0"],
-    ["DiskHangs", /disk_hangs/, "1+0"],
+    ["DiskFaulty", /disk_faulty/, "1+0"],
     ["ElectsOften", /cluster_term/, "1+1"],
     ["ClockIsWrong", /clock_ahead/, "-2+0"],
     ["GroupHasNoLeader", /groups_leaderless/, "1+0"],

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use crate::DiskProbe;
 
-/// What a replica with a hung disk reports as the duration of an append.
-pub const HUNG_WRITE_NS: u64 = u64::MAX;
+/// What a replica with a faulty disk reports as the duration of an append.
+pub const FAULTY_WRITE_NS: u64 = u64::MAX;
 
 const MS: u64 = 1_000_000;
 /// A single write of this duration marks the disk as slow.
@@ -19,9 +19,6 @@ const STALL: u64 = 1_000 * MS;
 const SLOW_WRITE: u64 = 250 * MS;
 const SLOW_WRITES_MAX: usize = 3;
 const WINDOW: u64 = 10_000 * MS;
-/// A probe of this duration marks the disk as hung. If shared storage stops, the probes of all nodes
-/// have then waited for at least half as long, so none seems much faster.
-const HANG: u64 = 2_000 * MS;
 /// A writer round that also saves a vote or starts a segment takes about as long as this many
 /// appends.
 const APPENDS_PER_ROUND: u64 = 8;
@@ -73,11 +70,7 @@ impl DiskHealth {
     }
 
     pub fn reported_write_ns(&self, now: u64) -> u64 {
-        if self.is_hung(now) { HUNG_WRITE_NS } else { self.write_ns(now) }
-    }
-
-    pub fn is_hung(&self, now: u64) -> bool {
-        self.probe.waited_ns(now) >= HANG
+        if self.probe.is_faulty(now) { FAULTY_WRITE_NS } else { self.write_ns(now) }
     }
 
     fn log_write_ns(&self, now: u64) -> u64 {
@@ -97,7 +90,8 @@ impl DiskHealth {
         while self.slow_writes.front().is_some_and(|at| is_expired(*at)) {
             self.slow_writes.pop_front();
         }
-        self.stalled_at = if self.is_hung(now) { Some(now) } else { self.stalled_at.filter(|at| !is_expired(*at)) };
+        self.stalled_at =
+            if self.probe.is_faulty(now) { Some(now) } else { self.stalled_at.filter(|at| !is_expired(*at)) };
         let is_stalled =
             self.write_started_at.is_some_and(|write_started_at| now.saturating_sub(write_started_at) >= STALL);
         is_stalled || self.stalled_at.is_some() || self.slow_writes.len() >= SLOW_WRITES_MAX
@@ -132,14 +126,14 @@ mod tests {
         let has_successor = |leader: &mut DiskHealth, at: u64| {
             leader.is_slow(at * MS) && leader.is_much_slower_than(at * MS, follower.reported_write_ns(at * MS))
         };
-        leader.probe.set_started_at(Some(0));
+        leader.probe.begin(0);
         assert_eq!([1_999, 2_000].map(|at| has_successor(&mut leader, at)), [false, true]);
-        assert_eq!(leader.reported_write_ns(2_000 * MS), HUNG_WRITE_NS);
+        assert_eq!(leader.reported_write_ns(2_000 * MS), FAULTY_WRITE_NS);
 
         // Shared storage stops just after the follower's last probe.
-        follower.probe.set_started_at(Some(1_000 * MS));
+        follower.probe.begin(1_000 * MS);
         assert!((2_000..20_000).all(|at| !has_successor(&mut leader, at)));
-        leader.probe.set_started_at(None);
+        leader.probe.finish(None);
         assert_eq!(leader.reported_write_ns(20_000 * MS), 0);
     }
 }

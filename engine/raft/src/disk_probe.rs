@@ -1,74 +1,117 @@
-//! Finds a hung disk while no Raft log is being written, by a small durable write each second.
+//! Finds a faulty disk while no Raft log is being written: each second, it makes a small durable write and creates a file.
 //!
 //! A log may be idle just because the disk hangs: a leader that waits for its superblock proposes nothing.
-//! Guards: a failed write stops no replica by itself, but makes one write its own files. The probe's file
-//! has no name, so it is no part of any format.
+//! And a log that can no longer get a file still takes entries until its segment ends.
+//! Guards: a failed probe stops no replica by itself, but makes one write its own files. The probe's files
+//! lose their name at once, so they are no part of any format.
+//! Leaves to the health reports: a disk that is simply full.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use corering_base::layout::ENTRIES_DIR;
-use corering_runtime::{AlignedBuf, BLOCK, Executor, File, Fs, Host, IoBuf, IoOp, OpenMode, TaskClass, off_core};
+use corering_runtime::{
+    AlignedBuf, BLOCK, Executor, File, Fs, Host, IoBuf, IoOp, OpenMode, TaskClass, run_blocking_via,
+};
 use parking_lot::Mutex;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// A disk is faulty if no probe succeeds for this long. If shared storage stops, the probes of all nodes
+/// have then waited for at least half as long, so none seems much faster.
+const FAULTY_AFTER_NS: u64 = 2_000_000_000;
 
 /// The replicas on one disk share it. See [`RaftNode::use_disk_probe`](crate::RaftNode::use_disk_probe).
 #[derive(Default)]
 pub struct DiskProbe {
-    /// When the write in progress started, in monotonic nanoseconds.
-    started_at: Mutex<Option<u64>>,
-    has_failed: AtomicBool,
+    state: Mutex<ProbeState>,
+}
+
+#[derive(Default)]
+struct ProbeState {
+    /// When the first probe since the last successful one started, in monotonic nanoseconds.
+    started_at: Option<u64>,
+    /// Why the last probe failed.
+    error: Option<String>,
+    has_new_failure: bool,
 }
 
 impl DiskProbe {
-    /// Writes beside the Raft log of `host`, until the probe is dropped.
-    pub fn start(self: &Arc<Self>, host: &dyn Host, executor: &Rc<dyn Executor>) {
+    /// Writes beside the Raft log of `host`, until the probe is dropped. With less than `full_below` free bytes,
+    /// a lack of space is no fault.
+    pub fn start(self: &Arc<Self>, host: &dyn Host, executor: &Rc<dyn Executor>, full_below: u64) {
         let (probe, fs, clock, writer) = (Arc::downgrade(self), host.fs(), host.clock(), Rc::clone(executor));
         let run = async move {
             let mut file = None;
             loop {
                 writer.sleep(INTERVAL).await;
                 let Some(probe) = probe.upgrade() else { return };
-                probe.set_started_at(Some(clock.monotonic_ns()));
-                let is_full =
-                    |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
-                if write_block(&*writer, &fs, &mut file).await.is_err_and(|error| !is_full(&error)) {
-                    probe.has_failed.store(true, Ordering::Relaxed);
-                }
-                probe.set_started_at(None);
+                probe.begin(clock.monotonic_ns());
+                let error = write_and_create(&*writer, &fs, &mut file).await.err();
+                let is_full = || fs.space().is_some_and(|space| space.free < full_below);
+                probe.finish(error.filter(|error| !(is_no_space(error) && is_full())));
             }
         };
         executor.spawn(TaskClass::Foreground, Box::pin(run));
     }
 
-    pub(crate) fn set_started_at(&self, at: Option<u64>) {
-        *self.started_at.lock() = at;
+    pub(crate) fn begin(&self, now: u64) {
+        self.state.lock().started_at.get_or_insert(now);
     }
 
-    /// Whether a write has failed since the last call.
+    pub(crate) fn finish(&self, error: Option<io::Error>) {
+        let mut state = self.state.lock();
+        state.started_at = state.started_at.filter(|_| error.is_some());
+        state.has_new_failure |= error.as_ref().is_some_and(|error| !is_no_space(error));
+        state.error = error.map(|error| match error.kind() {
+            ErrorKind::StorageFull => format!("it has free space, but perhaps no inodes: {error}"),
+            _ => format!("files cannot be created or written in the data directory: {error}"),
+        });
+    }
+
+    /// Whether a probe has failed since the last call, other than for lack of space.
     pub(crate) fn take_failure(&self) -> bool {
-        self.has_failed.swap(false, Ordering::Relaxed)
+        std::mem::take(&mut self.state.lock().has_new_failure)
     }
 
-    /// How long the write in progress has taken so far, or zero.
+    /// For how long probes have been hanging or failing, or zero.
     pub(crate) fn waited_ns(&self, now: u64) -> u64 {
-        self.started_at.lock().map_or(0, |started_at| now.saturating_sub(started_at))
+        self.state.lock().started_at.map_or(0, |started_at| now.saturating_sub(started_at))
+    }
+
+    pub(crate) fn is_faulty(&self, now: u64) -> bool {
+        self.waited_ns(now) >= FAULTY_AFTER_NS
+    }
+
+    /// The cause, if the disk is faulty at the monotonic time `now`.
+    pub fn fault(&self, now: u64) -> Option<String> {
+        self.is_faulty(now).then(|| self.state.lock().error.clone().unwrap_or_else(|| "it hangs".to_owned()))
     }
 }
 
-async fn write_block(executor: &dyn Executor, fs: &Arc<dyn Fs>, file: &mut Option<Arc<dyn File>>) -> io::Result<()> {
-    let fs = Arc::clone(fs);
-    let file = match file {
-        Some(file) => file,
-        None => file.insert(off_core(executor, move || create_unnamed(&*fs)).await?),
-    };
-    let buf = IoBuf::heap(AlignedBuf::zeroed(BLOCK), BLOCK);
-    executor.io(file, IoOp::WriteDurable { offset: 0, buf }).await.result.map(drop)
+fn is_no_space(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
+/// The write goes to the first file that was created: it needs no commit of the file system's journal, and no space.
+async fn write_and_create(
+    executor: &dyn Executor,
+    fs: &Arc<dyn Fs>,
+    first: &mut Option<Arc<dyn File>>,
+) -> io::Result<()> {
+    if let Some(file) = first {
+        let buf = IoBuf::heap(AlignedBuf::zeroed(BLOCK), BLOCK);
+        executor.io(file, IoOp::WriteDurable { offset: 0, buf }).await.result?;
+    }
+    // Closing a file without a name frees its space, which may block.
+    let (fs, keeps) = (Arc::clone(fs), first.is_none());
+    let create = move || create_unnamed(&*fs).map(|file| keeps.then_some(file));
+    // The queued syncs of many logs are no fault of the disk.
+    let created = run_blocking_via(create, |work| executor.briefly_off_core(work)).await?;
+    *first = first.take().or(created);
+    Ok(())
 }
 
 fn create_unnamed(fs: &dyn Fs) -> io::Result<Arc<dyn File>> {
@@ -77,5 +120,6 @@ fn create_unnamed(fs: &dyn Fs) -> io::Result<Arc<dyn File>> {
         fs.remove_file(&path)?;
     }
     let file = fs.open(&path, OpenMode::CreateNewDirect)?;
-    fs.remove_file(&path).map(|()| file)
+    fs.remove_file(&path)?;
+    file.allocate(BLOCK as u64).map(|_| file)
 }

@@ -318,11 +318,11 @@ pub trait RaftGroup: Send + Sync {
     /// Transfers leadership to the given replica, or to the most up-to-date one. The lease ends at
     /// once. [`RaftEvent::LostLeadership`] follows on success, and also if the target does not take
     /// over within an election timeout; an ordinary election then follows. A replica with a
-    /// [hung disk](RaftGroup::hung_disks) is chosen only if there is no other.
+    /// [faulty disk](RaftGroup::faulty_disks) is chosen only if there is no other.
     fn transfer_leadership(&self, term: Term, to: Option<ReplicaId>) -> Result<(), RaftError>;
 
-    /// The replicas whose [`DiskProbe`] has waited for two seconds. Only a leader knows of others than itself.
-    fn hung_disks(&self) -> Vec<ReplicaId> {
+    /// The replicas whose [`DiskProbe`] has not succeeded for two seconds. Only a leader knows of others than itself.
+    fn faulty_disks(&self) -> Vec<ReplicaId> {
         Vec::new()
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use corering_raft::{Member, Members, RaftStatus, ReplicaId};
 
-/// A voter that has been unreachable for this long, or whose disk has hung, is replaced by a learner.
+/// A voter that has been unreachable for this long, or whose disk has been faulty, is replaced by a learner.
 const LOST_AFTER: Duration = Duration::from_secs(600);
 
 /// How the leader chooses voters.
@@ -28,14 +28,14 @@ impl Default for VoterPolicy {
     }
 }
 
-/// For how long one leader has seen the disks of replicas hang.
+/// For how long one leader has seen replicas with faulty disks.
 #[derive(Default)]
-pub(super) struct DiskHangs(BTreeMap<ReplicaId, Duration>);
+pub(super) struct DiskFaults(BTreeMap<ReplicaId, Duration>);
 
-impl DiskHangs {
-    /// Makes a hang count as silence in `status`. `elapsed` is the time since the last call.
-    pub fn add_to(&mut self, status: &mut RaftStatus, hung: &[ReplicaId], elapsed: Duration) {
-        self.0 = hung.iter().map(|id| (*id, self.0.get(id).map_or(Duration::ZERO, |time| *time + elapsed))).collect();
+impl DiskFaults {
+    /// Makes a fault count as silence in `status`. `elapsed` is the time since the last call.
+    pub fn add_to(&mut self, status: &mut RaftStatus, faulty: &[ReplicaId], elapsed: Duration) {
+        self.0 = faulty.iter().map(|id| (*id, self.0.get(id).map_or(Duration::ZERO, |time| *time + elapsed))).collect();
         for (id, silence) in &mut status.since_last_contact {
             *silence = self.0.get(id).map_or(*silence, |time| *time.max(silence));
         }
@@ -138,10 +138,10 @@ mod tests {
 
     #[test]
     fn a_voter_is_replaced_once_its_disk_has_hung_for_long_without_a_break() {
-        let (replicas, mut hangs) = ([(1, 1), (2, 2), (3, 3), (4, 4)], DiskHangs::default());
-        let next = [true, true, false, true, true, true].map(|is_hung| {
+        let (replicas, mut faults) = ([(1, 1), (2, 2), (3, 3), (4, 4)], DiskFaults::default());
+        let next = [true, true, false, true, true, true].map(|is_faulty| {
             let mut status = status_of(members(&replicas, &[1, 2, 3]), vec![(ReplicaId(3), Duration::ZERO)]);
-            hangs.add_to(&mut status, is_hung.then_some(ReplicaId(3)).as_slice(), LOST_AFTER / 2);
+            faults.add_to(&mut status, is_faulty.then_some(ReplicaId(3)).as_slice(), LOST_AFTER / 2);
             next_membership(&status, VoterPolicy::default(), |_| true)
         });
         assert_eq!(next, [None, None, None, None, None, Some(members(&replicas, &[1, 2, 4]))]);

@@ -62,6 +62,7 @@ struct OwnHealth {
     /// The table in which damage was found last.
     damaged_table: Option<PathBuf>,
     rebuild: Option<ReplicaId>,
+    refuses_writes_for: Option<NodeId>,
 }
 
 impl HealthMonitor {
@@ -132,11 +133,20 @@ impl HealthMonitor {
         status.members.iter().filter(|member| disks.is_short(member)).map(|member| member.node).collect()
     }
 
+    /// The node whose full disk makes this replica, as the leader, refuse writes.
+    pub fn refuses_writes_for(&self) -> Option<NodeId> {
+        self.own.lock().refuses_writes_for
+    }
+
+    pub(super) fn note_refusal(&self, full: Option<NodeId>) {
+        self.own.lock().refuses_writes_for = full;
+    }
+
     /// The learners that must not be promoted, because they are damaged, or their disks would stop writes.
     pub(super) fn unfit_to_vote(&self, status: &RaftStatus) -> Vec<ReplicaId> {
         let disks = Disks { status, reports: &self.reports(status) };
         let full = disks.ignored_learners().filter(|learner| disks.is_short(learner));
-        full.map(|learner| learner.id).chain(self.damaged(status)).chain(self.group.hung_disks()).collect()
+        full.map(|learner| learner.id).chain(self.damaged(status)).chain(self.group.faulty_disks()).collect()
     }
 
     /// Whether every other replica that reports has a damaged table, so that none can provide a

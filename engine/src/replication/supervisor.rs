@@ -80,6 +80,7 @@ impl Supervisor {
             self.recent = status.commit_index;
         }
         self.monitor.allow_rebuild(None);
+        self.monitor.note_refusal(None);
     }
 
     fn free_own_disk(&self, is_slow_tick: bool) {
@@ -109,6 +110,7 @@ impl Supervisor {
         reports.retain(|(_, report)| !ignored.contains(&report.from));
         let Some(QuotaLimit { bytes, node }) = self.admission.limit(used, &reports) else { return };
         entries.quota.set_limit(bytes, format!("the disk of node {node}").into());
+        self.monitor.note_refusal(self.admission.is_full().then_some(node));
         match (was_full, self.admission.is_full()) {
             (false, true) => {
                 tracing::error!(%node, "a node's disk is full: writes are refused; reads and deletes continue")

@@ -1,6 +1,7 @@
 //! Lasting faults of a minority. While a connected quorum of healthy nodes exists, the clients of
 //! its nodes are served, and the status promises no more than the cluster can do.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -238,7 +239,7 @@ fn an_idle_node_with_a_hung_disk_loses_its_leaderships_and_gets_none_back() {
             inject(cluster, Trouble::HungDisk, node, node);
             cluster.run_for(Duration::from_secs(3) + 3 * FAILOVER);
             let root = cluster.root_leader().filter(|root| root.own_node() != Some(node));
-            assert_eq!(root.expect("the node has kept its leadership").nodes_with_hung_disks(), [node]);
+            assert_eq!(root.expect("the node has kept its leadership").nodes_with_faulty_disks(), [node]);
 
             for other in cluster.node_ids().filter(|other| *other != node) {
                 let replicas = cluster.nodes.borrow()[&other].replicas();
@@ -254,7 +255,10 @@ fn an_idle_node_with_a_hung_disk_loses_its_leaderships_and_gets_none_back() {
             cluster.run_for(10 * FAILOVER);
             for group in cluster.root_leader().unwrap().health(&cluster.view(), &[]) {
                 assert!(group.leader.is_some_and(|leader| leader != node) && !group.are_writes_stopped, "{group:?}");
-                assert_eq!((group.spare_voters, group.problems), (0, vec![format!("the disk of node {node} hangs")]));
+                assert_eq!(
+                    (group.spare_voters, group.problems),
+                    (0, vec![format!("the disk of node {node} is faulty")])
+                );
             }
         };
         with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario);
@@ -281,6 +285,37 @@ fn an_idle_node_stops_if_its_disk_fails_but_not_if_only_its_probe_does() {
             let runs = cluster.nodes.borrow().get(&node).is_some_and(|now| Arc::ptr_eq(now, &process));
             assert!(machine.counters().fault(fault) > before && runs != stops, "{fault:?} in {files}");
         }
+    };
+    for_each_seed(0..3, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario));
+}
+
+#[test]
+fn a_node_that_cannot_create_files_is_not_counted_until_it_can() {
+    let scenario = |cluster: &Rc<Cluster>| {
+        cluster.split_into(GROUPS);
+        let spare_voters = || {
+            let health = cluster.root_leader().map(|root| root.health(&root.view(), &[]));
+            BTreeSet::from_iter(health.into_iter().flatten().map(|group| (group.leader.is_some(), group.spare_voters)))
+        };
+        for (fault, cause) in [(Fault::NameError, "cannot be created"), (Fault::NoSpace, "no inodes")] {
+            cluster.settle();
+            let node = cluster.root_leader().unwrap().own_node().unwrap();
+            let (machine, groups) = (cluster.world.machine(node), Arc::clone(&cluster.nodes.borrow()[&node]));
+            machine.set_faults(Faults::new([FaultRule::new("*probe", fault, Trigger::From(0))]));
+            cluster.run_for(Duration::from_secs(4) + 20 * FAILOVER);
+            assert!(groups.root.disk_fault().is_some_and(|text| text.contains(cause)), "{fault:?}");
+            assert!(groups.replicas().iter().all(|replica| replica.leader().is_none()), "{}", cluster.describe());
+            assert_eq!(spare_voters(), [(true, 0)].into());
+
+            machine.set_faults(Faults::default());
+            cluster.wait_until("the node counts again", || spare_voters() == [(true, 1)].into());
+            assert_eq!(groups.root.disk_fault(), None);
+        }
+        // The health reports deal with a disk that is just full, and let deletes through.
+        let (machine, groups) = (cluster.world.machine(NodeId(0)), Arc::clone(&cluster.nodes.borrow()[&NodeId(0)]));
+        machine.set_capacity(Some(1));
+        cluster.run_for(Duration::from_secs(5));
+        assert_eq!(groups.root.disk_fault(), None);
     };
     for_each_seed(0..3, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario));
 }

@@ -102,7 +102,7 @@ fn split(groups: &Groups, slots: &str) -> Result<String, Refusal> {
 fn await_reports(groups: &Groups) -> Result<(), Refusal> {
     let silent = groups.layout(&groups.view()).nodes.into_iter().find(|(_, node)| node.state == NodeState::Silent);
     silent.map_or(Ok(()), |(node, _)| {
-        let state = if groups.nodes_with_hung_disks().contains(&node) { "has a hung disk" } else { "is silent" };
+        let state = if groups.nodes_with_faulty_disks().contains(&node) { "has a faulty disk" } else { "is silent" };
         Err(Refusal::Wait(format!("node {node} {state}, so groups neither split nor move for balance")))
     })
 }

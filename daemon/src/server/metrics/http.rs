@@ -38,7 +38,7 @@ fn respond<B>(
             true => (StatusCode::OK, "The server is ready.\n".to_owned()),
             false => (
                 StatusCode::SERVICE_UNAVAILABLE,
-                "The server has no data to serve, no leader, or a hung disk.\n".to_owned(),
+                "The server has no data to serve, no leader, or a faulty disk.\n".to_owned(),
             ),
         },
         (&Method::GET | &Method::HEAD, _) => (StatusCode::NOT_FOUND, "The metrics are at /metrics.\n".to_owned()),

@@ -276,7 +276,7 @@ impl RaftNode {
         Ok((RaftNode { shared: Arc::clone(&shared) }, RaftTasks { shared, store }))
     }
 
-    /// Lets this replica notice a hung disk while it has no entry to write.
+    /// Lets this replica notice a faulty disk while it has no entry to write.
     pub fn use_disk_probe(&self, probe: Arc<DiskProbe>) {
         self.shared.state.lock().disk.probe = probe;
     }
@@ -673,15 +673,15 @@ impl RaftGroup for RaftNode {
 
     fn transfer_leadership(&self, term: Term, to: Option<ReplicaId>) -> std::result::Result<(), RaftError> {
         self.shared.update(|state, now| {
-            let hung = self.shared.hung_disks(state);
-            let is_healthy = |id| to.is_none_or(|to| to == id) && !hung.contains(&id);
+            let faulty = self.shared.faulty_disks(state);
+            let is_healthy = |id| to.is_none_or(|to| to == id) && !faulty.contains(&id);
             let started = state.raft.transfer_leadership_among(now, term, is_healthy);
             started.or_else(|_| state.raft.transfer_leadership(now, term, to))
         })
     }
 
-    fn hung_disks(&self) -> Vec<ReplicaId> {
-        self.shared.hung_disks(&self.shared.state.lock())
+    fn faulty_disks(&self) -> Vec<ReplicaId> {
+        self.shared.faulty_disks(&self.shared.state.lock())
     }
 
     fn change_members(&self, seen: &RaftStatus, members: Members) -> std::result::Result<LogId, RaftError> {

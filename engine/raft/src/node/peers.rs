@@ -5,7 +5,7 @@ use corering_runtime::Clock;
 use corering_runtime::peers::NodeId;
 
 use super::{NodeShared, NodeState};
-use crate::disk_health::HUNG_WRITE_NS;
+use crate::disk_health::FAULTY_WRITE_NS;
 use crate::format::peer::Frame;
 use crate::protocol::{Message, Timeouts};
 use crate::{FeatureLevel, ReplicaId};
@@ -73,13 +73,13 @@ impl NodeShared {
         }
     }
 
-    pub(super) fn hung_disks(&self, state: &NodeState) -> Vec<ReplicaId> {
-        let is_hung = |id: &ReplicaId| match state.peers.get(id) {
-            _ if *id == self.id => state.disk.is_hung(self.clock.monotonic_ns()),
-            Some(peer) => peer.write_ns == HUNG_WRITE_NS && state.raft.leader_term().is_some(),
+    pub(super) fn faulty_disks(&self, state: &NodeState) -> Vec<ReplicaId> {
+        let is_faulty = |id: &ReplicaId| match state.peers.get(id) {
+            _ if *id == self.id => state.disk.probe.is_faulty(self.clock.monotonic_ns()),
+            Some(peer) => peer.write_ns == FAULTY_WRITE_NS && state.raft.leader_term().is_some(),
             None => false,
         };
-        state.raft.config().members.iter().map(|member| member.id).filter(is_hung).collect()
+        state.raft.config().members.iter().map(|member| member.id).filter(is_faulty).collect()
     }
 
     /// A leader with a slow disk transfers leadership if a voter's disk is much faster.
