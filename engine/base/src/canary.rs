@@ -108,6 +108,8 @@ pub enum Canary {
     KeepLeaderMemory,
     /// A new leader evaluates expiries by its own clock alone (`tests/sim/planted.rs`).
     ForgetGroupClock,
+    /// A follower flushes the proposals that follow a clock set-back by the time before it.
+    FlushByTimeBeforeSetBack,
     /// A leader trusts its own clock even if the other replicas' clocks disagree
     /// (`tests/sim/planted.rs`).
     TrustOwnClock,

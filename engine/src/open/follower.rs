@@ -277,6 +277,12 @@ impl FollowerDb {
     /// `overdue` start to flush them. Returns the commit up to which everything is in tables.
     pub async fn apply(&mut self, overdue: Option<CommitTs>, is_for_readers: bool) -> Result<CommitTs> {
         let batch = ApplyBatch { proposals: std::mem::take(&mut self.unapplied).into(), overdue, is_for_readers };
+        // A flush may start within this batch. By the time before a set-back, it would drop keys that were written after it.
+        let now_ms = self.leader_time.map(|now| now.unix_ms);
+        self.clock
+            .leader_time
+            .lock()
+            .take_if(|before| Some(before.unix_ms) > now_ms && !planted(Canary::FlushByTimeBeforeSetBack));
         let in_tables = self.command(|reply| FollowerCommand::Apply(batch.clone(), reply)).await?;
         *self.clock.leader_time.lock() = self.leader_time;
         Ok(in_tables.into_iter().min().unwrap_or_default())

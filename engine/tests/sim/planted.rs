@@ -147,6 +147,11 @@ fn a_leader_that_forgets_the_group_clock_is_detected() {
 }
 
 #[test]
+fn a_follower_that_flushes_by_the_time_before_a_set_back_is_detected() {
+    assert_detected(Canary::FlushByTimeBeforeSetBack, 8, replication::run_with_long_set_backs, &["lasting:"]);
+}
+
+#[test]
 fn a_leader_that_trusts_its_own_clock_is_detected() {
     assert_detected(Canary::TrustOwnClock, 4, replication::run_with_one_wrong_clock, &["serves with the time"]);
 }

@@ -393,6 +393,18 @@ pub fn run_with_wrong_clocks(seed: u64) -> Result<Totals, String> {
     clocks.check_numbers().map(|()| totals)
 }
 
+/// Each set-back is longer than the TTL of the keys that must outlast the run.
+pub fn run_with_long_set_backs(seed: u64) -> Result<Totals, String> {
+    run_with(seed, LeaderChoice::Elected, Some(Rc::default()), |cluster, _, kind| {
+        for _ in 0..4 {
+            cluster.run_until_serving(kind)?;
+            cluster.run_for(60 * MS, kind)?;
+            cluster.isolate_leader(kind, |at| cluster.sim(at).jump_wall_ms(-60_000))?;
+        }
+        cluster.run_until_serving(kind)
+    })
+}
+
 fn new_cluster(seed: u64, leaders: LeaderChoice, clocks: Option<Rc<ClockChecker>>) -> TestCluster {
     let world = World::with(seed, Link { lost: 50_000, duplicated: 50_000, ..Link::of_seed(seed) });
     for _ in 0..NODES {
@@ -555,8 +567,7 @@ fn run_with(
     let mut all: Vec<Contents> = (0..NODES).map(|at| cluster.contents(at)).collect::<Result<_, _>>()?;
     if cluster.clocks.is_some() {
         // Each replica was read by its own clock.
-        let expires = |key: &[u8]| key.starts_with(b"passing:") || key.starts_with(b"lasting:");
-        all.iter_mut().for_each(|(values, _)| values.retain(|key, _| !expires(key)));
+        all.iter_mut().for_each(|(values, _)| values.retain(|key, _| !key.starts_with(b"passing:")));
     }
     let (lost, acknowledged) = (world.network_stats().lost, cluster.oracle.acknowledged.get());
     // The first election is not a failover.
@@ -589,6 +600,11 @@ fn acknowledged_writes_survive_one_failover() {
 fn versions_and_expiry_survive_clock_set_backs() {
     let totals = for_each_seed(0..8, run_with_wrong_clocks);
     assert!(totals.values().map(|totals| totals.failovers).sum::<u64>() > totals.len() as u64);
+}
+
+#[test]
+fn every_replica_keeps_the_keys_written_after_a_long_set_back() {
+    for_each_seed(0..8, run_with_long_set_backs);
 }
 
 #[test]
