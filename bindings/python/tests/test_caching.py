@@ -60,14 +60,21 @@ def test_a_value_beyond_the_limit_is_refused_and_evicts_nothing(db: corering.Dat
         with db.transaction() as tx:
             tx.put(b"large", large)
 
+    def prepared() -> None:
+        with db.transaction() as tx:
+            tx.put(b"large", large)
+            tx.prepare("large")
+
     writes: list[Callable[[], object]] = [
         lambda: db.put(b"large", large),
         lambda: db.setdefault(b"large", large),
         lambda: db.append(b"large", large),
         lambda: db.put_sequential(b"{large}", large),
         lambda: db.batch().put(b"large", large).commit(),
+        lambda: db.batch().delete_range(b"absent").put(b"large", large).commit(),
         in_batch,
         in_transaction,
+        prepared,
     ]
     for write in writes:
         with pytest.raises(corering.CacheFullError):

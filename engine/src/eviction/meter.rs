@@ -209,6 +209,13 @@ impl Meter {
         }
     }
 
+    /// Refuses a value that would first evict all other keys of its cache, and then its own.
+    pub fn check_value_sizes<'a>(&mut self, mut ops: impl Iterator<Item = OpRef<'a>>) -> Result<()> {
+        let limit = |keyspace| self.ledgers.get(&keyspace).map_or(u64::MAX, |ledger| ledger.budget.limit.bytes);
+        let too_large = ops.find(|op| op.change != Op::Delete && op.byte_len() as u64 > limit(op.keyspace));
+        too_large.map_or(Ok(()), |op| self.refuse(op.keyspace))
+    }
+
     /// Counts a refused write and returns its error, unless the keyspace has no limit.
     pub fn refuse(&mut self, keyspace: Keyspace) -> Result<()> {
         let Some(ledger) = self.ledgers.get_mut(&keyspace) else { return Ok(()) };

@@ -20,6 +20,7 @@ use crate::eviction::budget::Budget;
 use crate::eviction::caches::{Caches, Config};
 use crate::eviction::candidates::Victim;
 use crate::eviction::meter::{Meter, ShardData};
+use crate::prepared::record::{PREPARED, Record};
 use crate::write_batch::Destination;
 
 /// Stored keys that a writer measures for each key that it writes, so that a cache cannot grow much
@@ -141,8 +142,12 @@ pub(super) fn check_cache_limits<'a, O: Iterator<Item = OpRef<'a>>>(
     cores: &mut [&mut ShardCore],
     parts: impl Iterator<Item = (usize, O)> + Clone,
 ) -> Result<()> {
-    let Some(meter) = &cores[0].meter else { return Ok(()) };
+    let Some(meter) = &mut cores[0].meter else { return Ok(()) };
     let all = || parts.clone().flat_map(|(_, ops)| ops);
+    // Nothing may refuse these writes once they are prepared.
+    for prepared in all().filter(|op| op.keyspace == PREPARED && op.change != Op::Delete) {
+        meter.check_value_sizes(Record::parse(prepared.change.value())?.writes.into_iter())?;
+    }
     let bytes = all().map(|op| op.byte_len()).sum();
     if all().all(|op| meter.surely_admits(&op, bytes)) {
         return Ok(());
@@ -152,9 +157,12 @@ pub(super) fn check_cache_limits<'a, O: Iterator<Item = OpRef<'a>>>(
         let ops = cores[index].metered(ops);
         cores[index].with_meter(|meter, data| meter.add_growth(data, &ops, &mut growth)).transpose()?;
     }
+    let Some(meter) = &mut cores[0].meter else { return Ok(()) };
     // What a range delete frees is not known yet, so its commit may replace the keys of a full cache.
     for tombstone in range_tombstones(all()) {
-        growth.remove(&tombstone.keyspace);
+        if growth.remove(&tombstone.keyspace).is_some() {
+            meter.check_value_sizes(all().filter(|op| op.keyspace == tombstone.keyspace))?;
+        }
     }
-    cores[0].meter.as_mut().map_or(Ok(()), |meter| meter.admit(&growth))
+    meter.admit(&growth)
 }
