@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import http.client
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
@@ -179,3 +179,21 @@ def test_a_cluster_resolves_after_a_failover(tmp_path: Path) -> None:
         until(lambda: follower.command("INFO", "clients")["blocked_clients"] == 1)
         assert db.commit_prepared("by command") == follower.command("TX.COMMITPREPARED", "by command")
         assert (fresh.result(), follower.command("TX.ROLLBACKPREPARED", "by call"), db.get(b"b")) == (["10"], 1, None)
+
+
+@pytest.mark.backends("grown", "three-grown")
+@pytest.mark.parametrize("size", [10, 10_000])
+def test_a_load_over_groups_waits_only_for_its_own_keys(db: corering.Database, size: int) -> None:
+    for key in ("5", "5 is not loaded"):
+        with db.transaction() as tx:
+            tx.put(key.encode(), b"prepared")
+            tx.prepare(key)
+    load = db.load()
+    load.update((b"%d" % n, bytes(size)) for n in range(600))
+    with ThreadPoolExecutor() as pool:
+        committed = pool.submit(load.commit)
+        assert wait([committed], timeout=1).not_done
+        db.commit_prepared("5")
+        committed.result()
+    db.commit_prepared("5 is not loaded")
+    assert (len(db), db[b"5"]) == (601, bytes(size))

@@ -161,6 +161,11 @@ pub fn proposal_header(entry: &[u8]) -> Option<ProposalHeader> {
     Some(proposal.head)
 }
 
+/// Whether this entry belongs to a proposal with the commit marker of a bulk load.
+pub fn has_load_marker(entry: &[u8]) -> bool {
+    entry.get(VERSION.start) == Some(&CURRENT_VERSION)
+}
+
 /// Reassembles proposals from their fragments, in log order.
 #[derive(Default)]
 pub struct ProposalAssembler {

@@ -153,6 +153,16 @@ impl IntentSet {
         range.bounds().is_some_and(|range| self.unretired().any(|holder| holder.held_in(&range, access).is_some()))
     }
 
+    /// The single keys that cannot be written.
+    pub(crate) fn held_keys(&self) -> impl Iterator<Item = (Keyspace, &[u8])> {
+        self.unretired().flat_map(|holder| &holder.keys).map(|held| (held.keyspace, &held.key[..]))
+    }
+
+    /// The ranges that cannot be written.
+    pub(crate) fn held_ranges(&self) -> impl Iterator<Item = &RangeTombstone> {
+        self.unretired().flat_map(|holder| &holder.ranges).map(|(range, _)| range)
+    }
+
     pub(crate) fn without(&self, name: &[u8]) -> IntentSet {
         IntentSet(Some(Arc::new(self.holders().filter(|holder| holder.info.name != name).cloned().collect())))
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
 use corering_base::options::Options;
-use corering_format::proposal::{ProposalAssembler, SPLIT_HEADER};
+use corering_format::proposal::{ProposalAssembler, SPLIT_HEADER, has_load_marker};
 use corering_raft::{LogId, LogIndex, RaftEvent, RaftGroup, Term};
 use corering_runtime::{Executor, Host};
 use futures_lite::future::or;
@@ -275,7 +275,8 @@ impl Replica {
         let Some(proposal) = proposal else { return Ok(()) };
         let len = proposal.len();
         self.unflushed.push(index, self.following.enqueue(proposal)?, len);
-        if self.following.is_batch_full() { self.apply_buffered().await } else { Ok(()) }
+        // A health report must not count a load as applied before it has taken its space.
+        if self.following.is_batch_full() || has_load_marker(entry) { self.apply_buffered().await } else { Ok(()) }
     }
 
     async fn apply_buffered(&mut self) -> Result<()> {

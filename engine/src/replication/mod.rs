@@ -23,7 +23,7 @@ mod repair;
 mod snapshot;
 mod snapshot_progress;
 mod sole_voter;
-mod space;
+pub(crate) mod space;
 mod split;
 mod standalone;
 mod supervisor;

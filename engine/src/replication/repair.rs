@@ -39,6 +39,12 @@ pub fn transfer_target(status: &RaftStatus, damaged: &[ReplicaId], recent: LogIn
     voters.into_iter().find(|id| *id != status.id && !damaged.contains(id) && is_current(status, *id, recent))
 }
 
+/// Whether a quorum of followers has the log up to `recent`.
+pub(super) fn can_spare_leader(status: &RaftStatus, recent: LogIndex) -> bool {
+    let voters = || status.members.iter().filter(|member| member.is_voter);
+    2 * voters().filter(|it| it.id != status.id && is_current(status, it.id, recent)).count() > voters().count()
+}
+
 /// The next repair step. `recent` is the commit index of a moment ago.
 pub fn next_step(status: &RaftStatus, damaged: &[ReplicaId], recent: LogIndex) -> Option<RepairStep> {
     if damaged.contains(&status.id) {

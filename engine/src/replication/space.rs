@@ -36,6 +36,11 @@ pub fn fit_to_disk(options: RaftOptions, fs: &dyn Fs) -> RaftOptions {
     }
 }
 
+/// The quota that tables take which pass through no log.
+pub(crate) fn quota_of_tables(bytes: u64) -> u64 {
+    bytes.div_ceil(SPACE_AMPLIFICATION)
+}
+
 /// A replica's disk space at one moment.
 #[derive(Clone, Copy, Debug)]
 pub struct SpaceBudget {
@@ -135,17 +140,21 @@ impl Admission {
         self.marks.get(reached.saturating_sub(1)).map_or(0, |(_, used)| *used)
     }
 
+    /// The quota that fills the reporting replica's disk.
+    pub fn limit_of(&self, report: &HealthReport) -> u64 {
+        self.used_at(report.applied).saturating_add(report.headroom)
+    }
+
     pub fn is_full(&self) -> bool {
         self.is_full
     }
 
     /// `None` if there are no reports.
     pub fn limit(&mut self, used: u64, reports: &[(NodeId, HealthReport)]) -> Option<QuotaLimit> {
-        let limit_of = |report: &HealthReport| self.used_at(report.applied).saturating_add(report.headroom);
         let headroom_min = |report: &HealthReport| if self.is_full { report.resume } else { report.resume / 4 };
         let limits = reports.iter().map(|(node, report)| {
-            let has_space = limit_of(report).saturating_sub(used) >= headroom_min(report).max(1);
-            QuotaLimit { bytes: if has_space { limit_of(report) } else { 0 }, node: *node }
+            let has_space = self.limit_of(report).saturating_sub(used) >= headroom_min(report).max(1);
+            QuotaLimit { bytes: if has_space { self.limit_of(report) } else { 0 }, node: *node }
         });
         let limit = limits.min_by_key(|limit| limit.bytes)?;
         self.is_full = limit.bytes == 0;

@@ -21,6 +21,8 @@ use crate::shard::table_manager::disk_budget::DiskBudget;
 enum Cause {
     Damage,
     FullDisk,
+    /// As a follower, it stops if the next flush fails too.
+    FailedFlushes,
 }
 
 pub(super) struct Supervisor {
@@ -76,7 +78,7 @@ impl Supervisor {
             {
                 self.monitor.forget_damage();
             }
-            self.repair(&status);
+            self.repair(&status, is_slow_tick);
             self.recent = status.commit_index;
         }
         self.monitor.allow_rebuild(None);
@@ -109,7 +111,11 @@ impl Supervisor {
         let ignored = Vec::from_iter(Disks { status, reports: &reports }.ignored_learners().map(|it| it.id));
         reports.retain(|(_, report)| !ignored.contains(&report.from));
         let Some(QuotaLimit { bytes, node }) = self.admission.limit(used, &reports) else { return };
-        entries.quota.set_limit(bytes, format!("the disk of node {node}").into());
+        let disk_of = |node| format!("the disk of node {node}").into();
+        entries.quota.set_limit(bytes, disk_of(node));
+        let followers = reports.iter().filter(|(_, report)| report.from != status.id);
+        let lowest = followers.map(|(node, report)| (self.admission.limit_of(report), *node)).min();
+        entries.quota.set_follower_limit(lowest.map(|(bytes, node)| (bytes, disk_of(node))));
         self.monitor.note_refusal(self.admission.is_full().then_some(node));
         match (was_full, self.admission.is_full()) {
             (false, true) => {
@@ -120,9 +126,18 @@ impl Supervisor {
         }
     }
 
-    fn repair(&mut self, status: &RaftStatus) {
+    fn repair(&mut self, status: &RaftStatus, is_slow_tick: bool) {
         let group = &self.context.group;
-        let (step, cause) = match repair::next_step(status, &self.monitor.damaged(status), self.recent) {
+        let damaged = self.monitor.damaged(status);
+        let (step, cause) = match repair::next_step(status, &damaged, self.recent) {
+            // It may stop afterwards, so the others must have a quorum without it.
+            None if is_slow_tick
+                && self.context.entries.cannot_flush()
+                && repair::can_spare_leader(status, self.recent) =>
+            {
+                let target = repair::transfer_target(status, &damaged, self.recent);
+                (target.map(RepairStep::TransferLeadership), Cause::FailedFlushes)
+            }
             None => {
                 let disks = Disks { status, reports: &self.monitor.reports(status) };
                 (disks.next_step(self.voters_wanted, self.recent), Cause::FullDisk)
@@ -141,6 +156,9 @@ impl Supervisor {
                     Cause::Damage => {
                         tracing::warn!("transferring leadership, because a table of this replica is damaged")
                     }
+                    Cause::FailedFlushes => {
+                        tracing::error!("transferring leadership, because this replica cannot write its tables")
+                    }
                     Cause::FullDisk => {
                         tracing::warn!("transferring leadership, because this node's disk is nearly full")
                     }
@@ -156,7 +174,7 @@ impl Supervisor {
                     (Some(node), Ok(_), Cause::FullDisk) => {
                         tracing::error!(%node, "a node's disk is nearly full: writes go on without its vote until it has space")
                     }
-                    (None, ..) | (_, Err(_), _) => {}
+                    (None, ..) | (_, Err(_), _) | (.., Cause::FailedFlushes) => {}
                 }
             }
             Some(RepairStep::Rebuild(id)) => {

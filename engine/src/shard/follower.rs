@@ -34,6 +34,8 @@ use super::memtables::flushed_through;
 use super::recover::{OfflineShard, ShardEnv};
 
 const FLUSH_RETRY_NS: u64 = 1_000_000_000;
+/// How long a bulk load waits for space. A promotion and a close wait too, so a replica then stops.
+const LOAD_WAIT_NS: u64 = 20 * FLUSH_RETRY_NS;
 
 /// The first table in which a damaged block was found.
 pub fn damage_in(tables: &TableSet) -> Option<Error> {
@@ -202,9 +204,26 @@ impl<'a> FollowerShard<'a> {
         Ok(())
     }
 
-    /// Adds a committed bulk load on top of all earlier commits. A full disk is an error, because
-    /// no later commit can be applied first.
+    /// No later commit can be applied first. The leader has checked the space, but a compaction or
+    /// another program may have taken it for a while.
     async fn apply_load(&mut self, id: LoadId, version: CommitTs) -> Result<()> {
+        let mut until_ns = None;
+        loop {
+            let Err(error) = self.add_load(id, version).await else { return Ok(()) };
+            let now_ns = self.shard.clock.monotonic_ns();
+            if !is_transient(&error) || until_ns.is_some_and(|until_ns| now_ns >= until_ns) {
+                return Err(error);
+            }
+            if until_ns.is_none() {
+                until_ns = Some(now_ns + LOAD_WAIT_NS);
+                tracing::warn!(shard = self.shard.shard.0, %error, "a bulk load is waiting for disk space");
+            }
+            self.shard.executor.sleep(std::time::Duration::from_nanos(FLUSH_RETRY_NS)).await;
+        }
+    }
+
+    /// Adds a committed bulk load on top of all earlier commits.
+    async fn add_load(&mut self, id: LoadId, version: CommitTs) -> Result<()> {
         self.finish_flush().await?;
         self.flush_retry_ns = None;
         self.start_flush().await;

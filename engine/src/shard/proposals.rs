@@ -227,6 +227,12 @@ impl Proposer {
         self.damage.get().cloned().or_else(|| self.shards().find_map(of_shard))
     }
 
+    /// Whether a shard's flushes keep failing, other than for lack of space.
+    pub(crate) fn cannot_flush(&self) -> bool {
+        let is_lasting = |error: &Error| !error.is_no_space();
+        self.shards().any(|(_, shard)| shard.with_core(|core| core.flush_error.as_ref().is_some_and(is_lasting)))
+    }
+
     pub(crate) fn has_table(&self, path: &std::path::Path) -> bool {
         self.shards().any(|(_, shard)| shard.with_core(|core| core.tables().tables().any(|table| table.path() == path)))
     }

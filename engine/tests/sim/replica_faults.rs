@@ -9,8 +9,8 @@ use corering_engine::format::mirror_file::MirrorFile;
 use corering_engine::format::superblock::Superblock;
 use corering_engine::raft::RaftGroup as _;
 use corering_engine::root::{SUPERBLOCK_FILE, above_all_issued};
-use corering_engine::{Client, CommitTs, Error, Keyspace, WriteOptions};
-use corering_simulator::{CrashKind, Rng};
+use corering_engine::{Client, CommitTs, Error, Expiry, Keyspace, LoadOrder, WriteOptions};
+use corering_simulator::{CrashKind, Fault, FaultRule, Faults, Rng, Trigger};
 
 use crate::joining::{ClusterState, MS, NODES, TestCluster, converge, node, run_with, text};
 use crate::support::for_each_seed;
@@ -202,6 +202,66 @@ fn replicas_survive_disks_that_another_program_fills() {
         converge(group)
     };
     for_each_seed(0..3, |seed| run_with(seed, scenario));
+}
+
+/// Stages the keys, calls `before_commit`, and returns the outcome of the commit.
+fn load(
+    group: &TestCluster,
+    keys: Range<u64>,
+    before_commit: impl FnOnce(),
+) -> Result<Result<CommitTs, Error>, String> {
+    let staged = at_leader(group, async |client| {
+        let mut load = client.load(LoadOrder::Sorted)?;
+        for n in keys {
+            load.put_async(KS, &key(n), &value(n), Expiry::NEVER).await?;
+        }
+        Ok::<_, Error>(load)
+    });
+    let staged = staged?.map_err(text)?;
+    group.run_for(2000 * MS)?;
+    before_commit();
+    group.run_for(300 * MS)?;
+    at_leader(group, async |_| staged.commit().await)
+}
+
+#[test]
+fn a_load_commits_only_if_the_followers_have_space_for_its_tables() {
+    let scenario = |group: &TestCluster, _: &mut Rng| {
+        start_quiet(group, 0..NODES);
+        group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
+        let (leader, _) = group.shared.leader().ok_or("there is no leader")?;
+        let leave_less = || {
+            for machine in (0..NODES).filter(|at| *at != leader).map(|at| group.shared.world.machine(node(at))) {
+                machine.set_capacity(Some(machine.disk(|disk| disk.bytes_used()) + 290 * VALUE_BYTES as u64));
+            }
+        };
+        match load(group, 0..300, leave_less)? {
+            Err(error @ Error::NoSpace { .. }) if text(&error).contains("the disk of node") => {}
+            other => return Err(format!("a load that does not fit: {other:?}")),
+        }
+        load(group, 0..20, || ())?.map_err(text)?;
+        transfer_leadership(group, (leader + 1) % NODES)?;
+        if read(group, 0..20)? > 0 { Err("values are damaged".to_owned()) } else { converge(group) }
+    };
+    for_each_seed(0..2, |seed| run_with(seed, scenario));
+}
+
+#[test]
+fn a_follower_waits_for_the_space_of_a_committed_load() {
+    let scenario = |group: &TestCluster, _: &mut Rng| {
+        start_quiet(group, 0..NODES);
+        group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
+        let follower = (group.shared.leader().ok_or("there is no leader")?.0 + 1) % NODES;
+        let machine = group.shared.world.machine(node(follower));
+        let fill = || machine.set_faults(Faults::new([FaultRule::new("*.table", Fault::NoSpace, Trigger::From(0))]));
+        load(group, 0..20, fill)?.map_err(text)?;
+        group.run_for(3000 * MS)?;
+        machine.set_faults(Faults::default());
+        group.run_for(2000 * MS)?;
+        transfer_leadership(group, follower)?;
+        if read(group, 0..20)? > 0 { Err("values are damaged".to_owned()) } else { converge(group) }
+    };
+    for_each_seed(0..2, |seed| run_with(seed, scenario));
 }
 
 /// After a start, the first entry needs a new segment.

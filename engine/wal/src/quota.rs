@@ -1,6 +1,6 @@
 //! The write quota: the bytes of puts that a leader may still accept, shared by its shards.
 //!
-//! Guards: the shards together never draw more than the limit.
+//! Guards: the shards together never draw more than the limit for puts.
 //! Leaves to `replication/`: setting the limit from the free space of all replicas.
 
 use std::path::PathBuf;
@@ -10,24 +10,42 @@ use corering_base::error::Error;
 use parking_lot::Mutex;
 
 pub struct Quota {
-    /// Both count from the start of the leadership.
+    /// It counts from the start of the leadership, as the limits do.
     drawn: AtomicU64,
     limit: AtomicU64,
     /// Names the disk that sets the limit.
     disk: Mutex<PathBuf>,
+    /// The limit and its disk, if the leader's own is left out.
+    of_followers: Mutex<Option<(u64, PathBuf)>>,
 }
 
 impl Default for Quota {
     fn default() -> Quota {
-        Quota { drawn: AtomicU64::new(0), limit: AtomicU64::new(u64::MAX), disk: Mutex::default() }
+        let (drawn, disk, of_followers) = Default::default();
+        Quota { drawn, limit: AtomicU64::new(u64::MAX), disk, of_followers }
     }
 }
 
 impl Quota {
     /// Takes all of the bytes, or none.
     pub fn draw(&self, bytes: u64) -> bool {
-        let limit = self.limit.load(Relaxed);
+        self.draw_up_to(self.limit.load(Relaxed), bytes)
+    }
+
+    /// Takes the bytes of something that the leader has stored already.
+    pub fn draw_for_followers(&self, bytes: u64) -> Result<(), Error> {
+        match &*self.of_followers.lock() {
+            Some((limit, disk)) if !self.draw_up_to(*limit, bytes) => Err(Error::NoSpace { path: disk.clone() }),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn draw_up_to(&self, limit: u64, bytes: u64) -> bool {
         self.drawn.fetch_update(Relaxed, Relaxed, |drawn| drawn.checked_add(bytes).filter(|sum| *sum <= limit)).is_ok()
+    }
+
+    pub fn set_follower_limit(&self, limit: Option<(u64, PathBuf)>) {
+        *self.of_followers.lock() = limit;
     }
 
     pub fn drawn(&self) -> u64 {

@@ -13,12 +13,12 @@ use corering_format::staged_load::LoadId;
 use corering_lsm::table_set::Run;
 use corering_runtime::{Executor, off_core};
 
+use super::held_keys::HeldKeyWait;
 use super::progress::LoadPhase;
 use super::tables::TableLoad;
-use crate::ScanRange;
-use crate::prepared::INTENT_CONFLICT;
+use crate::replication::space::quota_of_tables;
 use crate::shard::background::ShardTasks;
-use crate::shard::bulk_load::{LoadStatus, Pause, PreparedLoad};
+use crate::shard::bulk_load::{LoadStatus, Pause, PreparedLoad, check_intents};
 use crate::shard::jobs::join_all;
 use crate::watch::loaded::LoadedRuns;
 
@@ -40,8 +40,13 @@ impl TableLoad {
             let root = Arc::clone(self.client.root());
             off_core(executor, move || root.reserve_ahead_of(version)).await?;
             self.client.checkpoint().await?;
-            let pause = Pause::begin(self.client.shards(), executor).await?;
-            let log_ends = self.on_all(async |tasks, _| tasks.drain_for_load().await).await?;
+            let mut wait = HeldKeyWait::default();
+            let (pause, log_ends) = loop {
+                let paused = self.pause(executor, &runs).await;
+                if !wait.retries(&paused, &self.client, executor).await {
+                    break paused?;
+                }
+            };
             if self.client.last_commit() < version {
                 let prepared = self.prepare(runs, log_ends).await?;
                 match staged {
@@ -54,14 +59,20 @@ impl TableLoad {
         }
     }
 
+    /// Holds all shards, unless a prepared transaction holds a loaded key. Returns the ends of their logs.
+    async fn pause(&self, executor: &dyn Executor, runs: &[Run]) -> Result<(Pause<'_>, Vec<Lsn>)> {
+        let check = || check_intents(&self.client.shards()[0].view.intents.current(), runs);
+        // A pause would delay the resolve.
+        check()?;
+        let pause = Pause::begin(self.client.shards(), executor).await?;
+        let log_ends = self.on_all(async |tasks, _| tasks.drain_for_load().await).await?;
+        check().map(|()| (pause, log_ends))
+    }
+
     /// Lists each shard's run as pending in its manifest, or none of them.
     async fn prepare(&self, runs: Vec<Run>, log_ends: Vec<Lsn>) -> Result<Vec<PreparedLoad>> {
         // No keyspace is dropped while the shards are held.
         self.keyspaces.iter().try_for_each(|keyspace| self.client.check_keyspace(*keyspace))?;
-        let intents = self.client.shards()[0].view.intents.current();
-        if self.keyspaces.iter().any(|keyspace| intents.blocks_writes_in(&ScanRange::all(*keyspace))) {
-            return Err(INTENT_CONFLICT);
-        }
         let (last, is_logged) = (self.client.last_commit(), self.staging.is_some());
         let prepared = join_all(runs.into_iter().zip(log_ends).enumerate().map(|(shard, (run, end))| {
             self.on_shard(shard, async move |tasks, status| tasks.prepare_load(status, run, end, last, is_logged).await)
@@ -113,6 +124,10 @@ impl TableLoad {
     ) -> Result<()> {
         let (shared, version) = (&self.client.shared, self.version);
         pause.wait_for_marker_space(executor).await?;
+        // A follower can apply nothing else until it has written these runs too.
+        if let Some(proposer) = &shared.proposer {
+            proposer.quota.draw_for_followers(quota_of_tables(prepared.iter().map(|part| part.run.bytes()).sum()))?;
+        }
         // Until the watermarks advance, compactions must keep the versions that the load replaces.
         let _replaced = shared.snapshots.register(&*shared.clock);
         // Detect a clock set-back before the commit, because expiries may be based on the new time.

@@ -5,6 +5,7 @@
 //! shard.
 
 mod commit;
+mod held_keys;
 mod order;
 mod progress;
 mod staging;
@@ -15,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Expiry, Keyspace};
-use corering_base::options::{Durability, Options, VALUE_LEN_MAX};
+use corering_base::options::{Options, VALUE_LEN_MAX};
 use corering_base::pending::{Pending, pending};
 use corering_format::staged_load::STAGED_OVERHEAD;
 use order::OrderCheck;
@@ -23,7 +24,7 @@ use progress::Counters;
 pub use progress::{LoadMonitor, LoadPhase, LoadProgress};
 use tables::TableLoad;
 
-use super::{Client, WriteOptions};
+use super::Client;
 use crate::shard::bulk_load::{Chunk, LoadStatus};
 use crate::shard::tx::check_sizes;
 use crate::write_batch::WriteBatch;
@@ -196,8 +197,7 @@ impl Load {
                     batch.push(op);
                 }
                 drop(chunk);
-                let options = WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() };
-                self.client.write_batch(batch, options)
+                held_keys::commit_batch(&self.client, batch)
             }
             State::Tables(tables) => tables.commit(),
             State::Failed(error) => Pending::ready(Err(error)),

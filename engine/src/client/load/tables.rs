@@ -190,7 +190,13 @@ impl TableLoad {
         // A shard that has closed removes the files itself.
         let _ = join_all(self.writing.drain(..).flatten()).await;
         let _ = join_all(discarded).await;
-        error
+        match &error {
+            // A flush or a manifest has met the full disk.
+            Error::Io { path, .. } if error.is_no_space() && !error.is_refused_for_space() => {
+                Error::NoSpace { path: path.clone() }
+            }
+            _ => error,
+        }
     }
 
     /// Makes the shards remove the files that they have not been told to keep, and the staged entries.

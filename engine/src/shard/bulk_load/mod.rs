@@ -29,13 +29,14 @@ use corering_lsm::table_set::{Run, TableSet};
 use corering_lsm::writer::WriteBuffers;
 use pause::POLL_INTERVAL;
 pub(crate) use pause::Pause;
-use run_reader::for_each_value;
+use run_reader::{RunReader, for_each_value};
 use run_writer::RunWriter;
 use sorter::Sorter;
 use staged::staged_put;
 pub(crate) use staged::write_logged_load;
 
 use super::background::{ShardTasks, poison_if_fatal};
+use crate::prepared::{INTENT_CONFLICT, IntentSet};
 
 /// The state of a load that its client and all shards share.
 #[derive(Default)]
@@ -274,6 +275,25 @@ impl ShardTasks {
             self.table_manager.remove_table(&*self.executor, id).await;
         }
     }
+}
+
+/// Fails if a prepared transaction holds a key of the loaded runs.
+pub(crate) fn check_intents(intents: &IntentSet, runs: &[Run]) -> Result<()> {
+    for run in runs.iter().filter(|run| !run.tables().is_empty()) {
+        let loaded = TableSet::new(vec![run.clone()]);
+        for (keyspace, key) in intents.held_keys() {
+            if loaded.get(keyspace, key, CommitTs::MAX)? != Lookup::Missing {
+                return Err(INTENT_CONFLICT);
+            }
+        }
+        for range in intents.held_ranges() {
+            let mut reader = RunReader::seek(loaded.runs(), range.keyspace, &range.lower)?;
+            if reader.next()?.is_some_and(|first| range.covers(first.keyspace, first.key)) {
+                return Err(INTENT_CONFLICT);
+            }
+        }
+    }
+    Ok(())
 }
 
 fn tombstones_of(owner_entries: &[Vec<u8>]) -> impl Iterator<Item = OpRef<'_>> {

@@ -92,7 +92,9 @@ impl TableManager {
     /// Removes a table that no manifest lists as live.
     pub(crate) async fn remove_table(&self, executor: &dyn Executor, id: u64) {
         let (fs, path) = (Arc::clone(&self.home.fs), self.paths.table(id));
-        if let Err(error) = off_core(executor, move || fs.remove_file(&path)).await {
+        if let Err(error) = off_core(executor, move || fs.remove_file(&path)).await
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
             tracing::warn!(shard = self.shard.0, id, %error, "cannot remove a table of a bulk load; the next open will remove it");
         }
     }
@@ -141,6 +143,7 @@ impl TableManager {
         id: LoadId,
         version: CommitTs,
     ) -> Result<()> {
+        let mut files = Vec::new();
         let target = RunTarget {
             executor: Rc::clone(executor),
             fs: &*self.home.fs,
@@ -148,13 +151,22 @@ impl TableManager {
             db_id: self.home.db_id,
             shard: self.shard,
             ring_version: self.home.ring_version,
-            next_file: &mut || self.allocate_file(),
+            next_file: &mut || {
+                files.push(self.allocate_file());
+                files[files.len() - 1]
+            },
             table_bytes: self.table_bytes(),
             compression: self.home.options.compression,
             progress: None,
             extent: WriteExtent::Full,
         };
-        let metas = write_logged_load(&self.tables(), id, version, target).await?;
+        let metas = write_logged_load(&self.tables(), id, version, target).await;
+        if metas.is_err() {
+            for id in files {
+                self.remove_table(&**executor, id).await;
+            }
+        }
+        let metas = metas?;
         self.sync_tables_dir(&**executor).await?;
         let run = self.read_back(executor, self.shard, &metas, ReadBack::ThroughCache, None).await?;
         let change = |manifest: &mut Manifest, tables: &TableSet| {

@@ -74,12 +74,20 @@ fn intents_hold_against_every_reader_and_writer_over_crashes_and_resharding() {
             });
         }
         epoch(&sim, 2, async |_, db| {
-            let mut load = db.load(LoadOrder::Unsorted)?;
-            for n in 0..200_u32 {
-                load.put_async(KS, &n.to_be_bytes(), &[0; 4000], Expiry::NEVER).await?;
+            let held = ["read", "absent", "written", "counted", "scanned/", "gone/9"];
+            for key in held.into_iter().chain(["scanned0"]) {
+                let mut load = db.load(LoadOrder::Unsorted)?;
+                for n in 0..200_u32 {
+                    load.put_async(KS, &n.to_be_bytes(), &[0; 4000], Expiry::NEVER).await?;
+                }
+                load.put_async(KS, key.as_bytes(), b"loaded", Expiry::NEVER).await?;
+                assert_eq!(is_held(load.commit().await), held.contains(&key), "{key}");
             }
-            load.put_async(KS, b"read", b"loaded", Expiry::NEVER).await?;
-            assert!(is_held(load.commit().await));
+            Ok(())
+        });
+        epoch(&sim, 2, async |_, db| {
+            db.in_order().await?;
+            assert_eq!(get(&db, b"scanned0")?, "loaded");
             let before = db.view()?;
             let version = db.commit_prepared("t").await?;
             assert!(conflicts(db.get_at(&before, KS, b"written")) && !db.has_intents());
