@@ -20,6 +20,7 @@ use super::node_info::NodeInfo;
 use super::peers::CONNECT_TIMEOUT;
 use super::protocol::{self, Refusal, is_unknown_request};
 use super::removals::{Removals, has_valid_proof};
+use super::status::Cluster as _;
 use super::tls::Fingerprint;
 
 /// The leader's commit index, and each member's replica id, node, vote and place among the other nodes.
@@ -46,6 +47,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
         };
         let listed: ListedMembers = (status.commit_index.0, status.members.iter().filter_map(describe).collect());
         message["members"] = json!(listed);
+        message["writes_stopped"] = node.report().are_writes_stopped.into();
     }
     message
 }
@@ -84,6 +86,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     let damaged = serde_json::from_value::<Vec<u16>>(message["damaged_groups"].clone()).unwrap_or_default();
     peers.update_peer(from, |peer| peer.damaged_groups = damaged.into_iter().map(GroupId).collect());
     peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
+    peers.update_peer(from, |peer| peer.are_writes_stopped = message["writes_stopped"] == true);
     peers.update_peer(from, |peer| peer.makes_backups = message["makes_backups"] == true);
     peers.update_peer(from, |peer| peer.disk_fault = message["disk_fault"].as_str().map(str::to_owned));
     // Older releases send no such list.

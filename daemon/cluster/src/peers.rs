@@ -61,6 +61,8 @@ pub struct PeerState {
     /// Its users, passwords or TLS mode differ from this node's.
     pub has_other_users: bool,
     pub refuses_writes: bool,
+    /// As its status says, if it leads the root group.
+    pub are_writes_stopped: bool,
     pub makes_backups: bool,
     /// The cause, if its disk is faulty.
     pub disk_fault: Option<String>,

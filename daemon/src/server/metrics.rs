@@ -6,6 +6,7 @@
 mod backups;
 mod caches;
 mod groups;
+mod health;
 mod http;
 mod prepared;
 mod services;
@@ -26,6 +27,7 @@ use corering_engine::shard::stages::Stage;
 use corering_engine::{Engine, ShardStats};
 use parking_lot::Mutex;
 
+use super::disk_check::DiskCheck;
 use crate::connection::shared::Shared;
 use crate::process::Process;
 
@@ -60,6 +62,8 @@ struct MetricSources {
     node: Option<(Weak<Node>, PathBuf)>,
     /// The snapshot that this node is receiving.
     transfer: Weak<SnapshotTransfer>,
+    /// Of a standalone server.
+    disk: Weak<DiskCheck>,
     sums: Arc<Mutex<sums::Sums>>,
 }
 
@@ -70,6 +74,10 @@ pub struct MetricsHandle(Arc<Mutex<MetricSources>>);
 impl MetricsHandle {
     pub fn set_server(&self, shared: &Arc<Shared>) {
         self.0.lock().server = Arc::downgrade(shared);
+    }
+
+    pub fn set_disk(&self, disk: &Arc<DiskCheck>) {
+        self.0.lock().disk = Arc::downgrade(disk);
     }
 
     pub fn set_clients(&self, shared: &Arc<Shared>) {
@@ -92,7 +100,7 @@ pub fn serve(listener: TcpListener, handle: MetricsHandle) {
     }
     let scrape = move |stream| {
         let sources = handle.0.lock().clone();
-        http::serve_request(stream, || render(&sources), || is_ready(&sources))
+        http::serve_request(stream, || render(&sources), || health::is_ready(&sources))
     };
     if let Err(error) = super::http::accept_all(listener, "metrics", scrape) {
         tracing::warn!(error.message = %error, "cannot start the metrics thread; metrics are unavailable");
@@ -137,54 +145,38 @@ impl Exposition {
 const COUNTER: &str = "counter";
 const GAUGE: &str = "gauge";
 
-/// Whether a client would be served now.
-fn is_ready(sources: &MetricSources) -> bool {
-    let Some((node, _)) = &sources.node else {
-        return sources.server.upgrade().is_some_and(|it| !it.services.is_stopping() && !it.replica.is_incomplete());
-    };
-    !has_faulty_disk(sources) && node.upgrade().is_some_and(|node| node.report().leader().is_some())
-}
-
-/// Any thread of such a node may come to wait for the disk, and hold a shard meanwhile.
-fn has_faulty_disk(sources: &MetricSources) -> bool {
-    let node = sources.node.as_ref().and_then(|(node, _)| node.upgrade());
-    node.is_some_and(|node| node.groups.root.disk_fault().is_some())
-}
-
 fn render(sources: &MetricSources) -> Option<String> {
     let mut text = Exposition::default();
     // A connection may still hold the state of a term that has ended.
     let server = sources.server.upgrade().filter(|shared| shared.cluster.is_none() || !shared.services.is_stopping());
-    let (is_serving, reads_shards) = (server.is_some(), !has_faulty_disk(sources));
     if let Some(shared) = server.clone().or_else(|| sources.clients.upgrade()) {
         write_server(&shared, &mut text);
         write_commands(&shared, &mut text);
+        write_process(&shared.services.settings().dir, &mut text);
+    } else {
+        write_process(&sources.node.as_ref()?.1, &mut text);
     }
+    let reads_shards = !health::has_faulty_disk(sources);
     let grown = sources.clients.upgrade().filter(|shared| shared.grown_cluster().is_some());
     if let Some(shared) = grown.as_ref().filter(|_| reads_shards) {
-        write_process(&shared.services.settings().dir, &mut text);
         groups::write_engines(shared, &mut sources.sums.lock(), &mut text);
-    } else if let Some(shared) = server.filter(|_| reads_shards) {
+    } else if let Some(shared) = server.as_ref().filter(|_| reads_shards) {
         services::write(&shared.engine.client().ignoring_intents(), &mut text);
-        write_process(&shared.services.settings().dir, &mut text);
-        write_refusal(shared.stats.refuses_writes() || shared.replica.stop_cause().is_some(), &mut text);
         write_engine(&shared.engine, &mut text);
         if shared.cluster.is_none() {
             backups::write(&shared.engine.stats().backups, &mut text);
         }
         prepared::write(&shared.engine.client(), &mut text);
         caches::write(&shared.engine.client(), &mut text);
-    } else {
-        write_process(&sources.node.as_ref()?.1, &mut text);
     }
     if let Some((node, _)) = &sources.node {
-        let (node, transfer) = (node.upgrade(), sources.transfer.upgrade());
-        let follower = node.as_deref().filter(|_| reads_shards && !is_serving && grown.is_none());
-        for (name, help, value) in super::node_metrics::gauges(follower, transfer.as_deref()) {
+        for (name, help, value) in super::node_metrics::gauges(sources.transfer.upgrade().as_deref()) {
             text.single(name, GAUGE, help, value);
         }
-        let Some(node) = node else { return Some(text.0) };
-        write_cluster(&node.report(), &mut text);
+        let Some(node) = node.upgrade() else { return Some(text.0) };
+        let report = node.report();
+        write_refusal(health::cluster_refuses_writes(&node, &report, grown.or(server).as_deref()), &mut text);
+        write_cluster(&report, &mut text);
         backups::write(&node.groups.backup_stats(), &mut text);
         let damaged = node.groups.replicas().iter().filter(|replica| replica.monitor.is_damaged()).count();
         let help = "Replicas on this node, in any role, that have a corrupt SSTable and wait for their rebuild.";
@@ -195,6 +187,8 @@ fn render(sources: &MetricSources) -> Option<String> {
         if node.chaos.is_allowed {
             write_chaos(&node.chaos, &mut text);
         }
+    } else if let Some(shared) = server {
+        write_refusal(health::server_refuses_writes(sources, &shared), &mut text);
     }
     Some(text.0)
 }
@@ -365,7 +359,7 @@ fn write_refusal(refuses: bool, text: &mut Exposition) {
     text.single(
         "corering_refuses_writes",
         GAUGE,
-        "1 while writes are rejected: the disk is full, a group has no leader, or a move from Redis has stopped.",
+        "1 while writes fail or wait: the disk is full or faulty, a group has no quorum, or a move from Redis has stopped.",
         refuses,
     );
 }

@@ -12,6 +12,7 @@ use corering_exec::{exit, flush};
 use futures_channel::oneshot;
 
 use super::backups::BackupServer;
+use super::disk_check::DiskCheck;
 use super::process_state::ProcessState;
 use super::shard::ShardServer;
 use super::sockets::Sockets;
@@ -49,6 +50,7 @@ pub struct Service {
     threads: Arc<ServingThreads>,
     engine: Engine,
     backups: Option<BackupServer>,
+    disk: Option<Arc<DiskCheck>>,
 }
 
 /// Closes the engine and returns `failure`. An error from closing would add nothing, so it is
@@ -63,7 +65,11 @@ impl Service {
     pub fn start(program: &mut ProcessState, engine: &Engine, sockets: Sockets) -> Result<Service, Failure> {
         program.identity.port = sockets.port;
         let shared = program.new_server(engine.clone(), engine.shard_count(), None);
-        let service = Service::new(program, shared, Arc::new(ServingThreads::new(engine.shard_count())))?;
+        let mut service = Service::new(program, shared, Arc::new(ServingThreads::new(engine.shard_count())))?;
+        // Without monitoring, an idle server leaves its disk alone.
+        if program.settings.metrics.is_some() {
+            program.metrics()?.set_disk(service.disk.insert(DiskCheck::start(program.settings.dir.clone())));
+        }
         program.console.iter().for_each(|console| console.attach(&service.shared, &service.threads));
         match start_shards(&service.shared, &service.threads, sockets) {
             Ok(()) => Ok(service),
@@ -84,7 +90,7 @@ impl Service {
         let backups = backups::serve(&program.settings.dir, &engine, shared.cluster.clone()).inspect_err(
             |error| tracing::warn!(error.message = %error, "`corering backup` cannot connect to this server"),
         );
-        Ok(Service { shared, threads, engine, backups: backups.ok() })
+        Ok(Service { shared, threads, engine, backups: backups.ok(), disk: None })
     }
 
     fn prepare(program: &mut ProcessState, shared: &Arc<Shared>) -> Result<(), Failure> {
@@ -133,6 +139,7 @@ impl Service {
                 Err(_) => {
                     let now = Instant::now();
                     shared.stats.sample(now);
+                    self.disk.iter().for_each(|disk| disk.log_change());
                     log_write_rejections(shared, now);
                     shared.levels.report_ended_repeats();
                 }
@@ -150,7 +157,7 @@ impl Service {
     /// Shuts down gracefully: replies to the accepted requests, writes a checkpoint and closes the
     /// engine.
     pub fn shutdown(self, stop_reason: Result<StopReason, Failure>) -> Result<(), Failure> {
-        let Service { shared, threads, engine, backups } = self;
+        let Service { shared, threads, engine, backups, .. } = self;
         let started_at = Instant::now();
         shared.replica.join(&mut shared.replica.thread.lock());
         shared.stop();

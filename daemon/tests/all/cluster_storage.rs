@@ -11,7 +11,7 @@ use corering_resp::Value;
 
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, Server, SetOnDrop, corering, until};
-use crate::group_operations::await_status;
+use crate::group_operations::{await_status, metric};
 
 /// Returns `len` incompressible bytes.
 fn value(n: usize, len: usize) -> Vec<u8> {
@@ -131,7 +131,7 @@ fn full_disks_refuse_writes_and_nodes_restart_on_them() {
 
 #[test]
 fn a_node_whose_directory_was_deleted_is_not_relied_on() {
-    let cluster = Cluster::new(&[]);
+    let cluster = Cluster::new(&["--metrics", "127.0.0.1:0"]);
     transfer_leadership(&cluster, 0);
     await_status(&cluster, "1 of 3 voters can fail");
     // The node creates files meanwhile.
@@ -139,6 +139,30 @@ fn a_node_whose_directory_was_deleted_is_not_relied_on() {
     await_status(&cluster, "the disk of node 2 is faulty: files cannot be created");
     let refusal = cluster.run(&["cluster", "drain", "1"]).unwrap_err();
     assert!(refusal.contains("writes would stop without node 1"), "{refusal}");
+
+    until("no node reports stopped writes", || metric(&cluster, "refuses_writes") < 1.0);
+    until("the next directory is gone", || std::fs::remove_dir_all(cluster.dir(1)).is_ok());
+    await_status(&cluster, "writes have stopped");
+    until("all nodes report stopped writes", || metric(&cluster, "refuses_writes") > 2.0);
+}
+
+#[test]
+fn a_leader_that_cannot_write_tables_hands_over_and_stops() {
+    let mut cluster = Cluster::new(&["--memtable-bytes", "1mb"]);
+    transfer_leadership(&cluster, 0);
+    await_status(&cluster, "1 of 3 voters can fail");
+    let tables = cluster.dir(0).join("shard-0000/tables");
+    std::fs::rename(&tables, tables.with_extension("moved")).unwrap();
+    std::fs::write(&tables, "no directory").unwrap();
+    let (mut faulty, mut keys) = (cluster.nodes[0].take().unwrap(), 0..);
+    let mut client = Client::connect(cluster.port(1));
+    let mut write = || client.cmd(&format!("SET {} {}", keys.next().unwrap(), "v".repeat(100_000)));
+    until("the leader stops", || {
+        write();
+        !faulty.is_running()
+    });
+    assert!(faulty.log_text().contains("Not a directory"), "{}", faulty.log_text());
+    assert!((0..20).all(|_| !write().is_error()));
 }
 
 #[test]

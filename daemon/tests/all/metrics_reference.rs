@@ -57,7 +57,7 @@ fn add_cluster_families(families: &mut Families) {
         add_families(&text, families);
         text.contains("corering_cluster_node_behind_entries{")
     });
-    for (name, help, _) in node_metrics::gauges(None, Some(&SnapshotTransfer::default())) {
+    for (name, help, _) in node_metrics::gauges(Some(&SnapshotTransfer::default())) {
         add_families(&format!("# HELP {name} {help}\n# TYPE {name} gauge\n"), families);
     }
 }

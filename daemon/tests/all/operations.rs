@@ -336,14 +336,28 @@ fn with_save_to_only_a_backup_is_the_last_save() {
     assert!(client.integer("LASTSAVE") > started);
 }
 
+fn is_ready(server: &Server) -> bool {
+    let (mut stream, mut response) = (TcpStream::connect(("127.0.0.1", metrics_port(server))).unwrap(), String::new());
+    stream.write_all(b"GET /ready HTTP/1.1\r\n\r\n").unwrap();
+    std::io::Read::read_to_string(&mut stream, &mut response).is_ok() && response.starts_with("HTTP/1.1 200")
+}
+
+#[test]
+fn a_server_that_cannot_create_files_is_not_ready_and_reports_refused_writes() {
+    let server = Server::standalone(&["--metrics", "127.0.0.1:0"]);
+    let refuses = || scrape(metrics_port(&server)).contains("\ncorering_refuses_writes 1");
+    until("the server is ready", || is_ready(&server) && !refuses());
+    let elsewhere = server.dir().with_extension("moved");
+    std::fs::rename(server.dir(), &elsewhere).unwrap();
+    until("the fault is logged", || server.log_text().contains("the data disk is faulty: No such file"));
+    assert!(!is_ready(&server) && refuses());
+    std::fs::rename(&elsewhere, server.dir()).unwrap();
+    until("its end is logged", || server.log_text().contains("the data disk works again"));
+    assert!(is_ready(&server) && !refuses());
+}
+
 #[test]
 fn a_node_without_a_quorum_is_not_ready_and_reports_refused_writes() {
-    let is_ready = |server: &Server| {
-        let (mut stream, mut response) =
-            (TcpStream::connect(("127.0.0.1", metrics_port(server))).unwrap(), String::new());
-        stream.write_all(b"GET /ready HTTP/1.1\r\n\r\n").unwrap();
-        std::io::Read::read_to_string(&mut stream, &mut response).is_ok() && response.starts_with("HTTP/1.1 200")
-    };
     const FLAGS: &[&str] =
         &["--metrics", "127.0.0.1:0", "--segment-bytes", "1mb", "--groups-per-node", "1", "--failover", "3000"];
     let standalone = Server::standalone(FLAGS);

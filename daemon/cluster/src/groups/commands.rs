@@ -224,12 +224,15 @@ pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let (layout, count) = (groups.layout(&view), view.replica_count(number));
     let mut held = view.groups.values().filter(|group| group.members.contains(number));
     let (active, replicas) = (Vec::from_iter(layout.active()), groups.policy(&view).replicas);
-    if held.clone().any(|group| will_leave(number, &group.members.voters, &active, replicas)) {
-        check_space(groups, &view)?;
-        return Err(Refusal::Wait(format!("{IN_PROGRESS}node {number} has {count} replicas left")));
-    }
     let unfinished =
         |why| Refusal::Wait(format!("{why}; do not stop it. `corering cluster resume {number}` cancels the drain"));
+    if held.clone().any(|group| will_leave(number, &group.members.voters, &active, replicas)) {
+        let left = format!("node {number} has {count} replicas left");
+        return Err(match groups.space_shortage(&view) {
+            Some(shortage) => unfinished(format!("{shortage}; {left}")),
+            None => Refusal::Wait(format!("{IN_PROGRESS}{left}")),
+        });
+    }
     check_quorums(node, number).map_err(unfinished)?;
     if held.any(|group| group.leader.is_none_or(|leader| leader == number)) {
         return Err(unfinished(format!("node {number} still leads a group")));

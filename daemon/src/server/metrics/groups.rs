@@ -1,21 +1,16 @@
 //! Metrics of a cluster with several groups.
 
 use corering_cluster::status::ClusterReport;
-use corering_groups::GroupId;
 
 use super::sums::Sums;
-use super::{Exposition, GAUGE, caches, prepared, services, write_engine, write_refusal};
+use super::{Exposition, GAUGE, caches, prepared, services, write_engine};
 use crate::connection::shared::Shared;
 
 /// Writes the data metrics of the groups that this node leads. Summed over all nodes, they describe
 /// the database, as those of a single group's leader do.
 pub fn write_engines(shared: &Shared, sums: &mut Sums, text: &mut Exposition) {
     let Some(groups) = shared.cluster.as_ref().map(|cluster| cluster.groups()) else { return };
-    let leaders = shared.led_groups();
-    let lacks_leader = groups.leader_of(GroupId::ROOT).is_none()
-        || groups.health(&groups.view(), &[]).iter().any(|group| group.leader.is_none());
-    write_refusal(lacks_leader || shared.stats.refuses_writes() && !leaders.is_empty(), text);
-    let pages = leaders.into_iter().chain(groups.root.leader()).map(|leader| {
+    let pages = shared.led_groups().into_iter().chain(groups.root.leader()).map(|leader| {
         let mut page = Exposition::default();
         write_engine(&leader.engine, &mut page);
         prepared::write(&leader.client, &mut page);

@@ -1,0 +1,86 @@
+//! Finds the faulty disk of a standalone server, for its log, metrics and readiness.
+//!
+//! It has a thread of its own, because a hung disk may block every shard's thread. Its files have no
+//! name, so a crash or a copy finds none. A cluster node has Raft's `DiskProbe` instead.
+//! Leaves to the engine: a full disk, which still serves reads and deletes.
+
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Longer than at a cluster node, because no other server takes over from a disk that is only busy.
+const FAULTY_AFTER: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub struct DiskCheck(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// The start of the first check since the last successful one.
+    started_at: Option<Instant>,
+    error: Option<io::Error>,
+    is_fault_logged: bool,
+}
+
+impl State {
+    fn is_faulty(&self) -> bool {
+        self.started_at.is_some_and(|at| at.elapsed() >= FAULTY_AFTER)
+    }
+}
+
+impl DiskCheck {
+    /// Checks `dir` until the result is dropped.
+    pub fn start(dir: PathBuf) -> Arc<DiskCheck> {
+        let check = Arc::new(DiskCheck::default());
+        let (weak, mut first) = (Arc::downgrade(&check), None);
+        let run = move || {
+            while weak.upgrade().map(|check| check.run_once(&dir, &mut first)).is_some() {
+                std::thread::sleep(INTERVAL);
+            }
+        };
+        if let Err(error) = std::thread::Builder::new().name("disk-check".to_owned()).spawn(run) {
+            tracing::warn!(error.message = %error, "cannot start a thread; a faulty disk will not be reported");
+        }
+        check
+    }
+
+    fn run_once(&self, dir: &Path, first: &mut Option<File>) {
+        self.0.lock().started_at.get_or_insert_with(Instant::now);
+        let is_full = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+        let error = create_and_write(dir, first).err().filter(|error| !is_full(error));
+        let mut state = self.0.lock();
+        (state.started_at, state.error) = (state.started_at.filter(|_| error.is_some()), error);
+    }
+
+    pub fn is_faulty(&self) -> bool {
+        self.0.lock().is_faulty()
+    }
+
+    /// Logs the start and the end of a fault.
+    pub fn log_change(&self) {
+        let mut state = self.0.lock();
+        let is_faulty = state.is_faulty();
+        let was_faulty = std::mem::replace(&mut state.is_fault_logged, is_faulty);
+        let error = state.error.as_ref().map(ToString::to_string);
+        // The log may be on the same disk.
+        drop(state);
+        match (was_faulty, is_faulty) {
+            (false, true) => tracing::error!("the data disk is faulty: {}", error.as_deref().unwrap_or("it hangs")),
+            (true, false) => tracing::info!("the data disk works again"),
+            (false, false) | (true, true) => {}
+        }
+    }
+}
+
+/// The write goes to the first file that was created, so it needs no commit of the file system's journal.
+fn create_and_write(dir: &Path, first: &mut Option<File>) -> io::Result<()> {
+    let file = first.get_or_insert(tempfile::tempfile_in(dir)?);
+    file.write_all_at(&[0], 0)?;
+    file.sync_data()
+}

@@ -1,0 +1,43 @@
+//! Whether the server is ready and takes writes. No answer here waits for a shard or the disk.
+
+use corering_cluster::members;
+use corering_cluster::node::Node;
+use corering_cluster::node_info::NodeInfo;
+use corering_cluster::status::{Cluster as _, ClusterReport};
+use corering_engine::raft::RaftGroup as _;
+
+use super::MetricSources;
+use crate::connection::shared::Shared;
+
+/// Whether a client would be served now.
+pub(super) fn is_ready(sources: &MetricSources) -> bool {
+    !has_faulty_disk(sources)
+        && match &sources.node {
+            Some((node, _)) => node.upgrade().is_some_and(|node| node.report().leader().is_some()),
+            None => {
+                sources.server.upgrade().is_some_and(|it| !it.services.is_stopping() && !it.replica.is_incomplete())
+            }
+        }
+}
+
+/// Any thread of such a server may come to wait for the disk, and hold a shard meanwhile.
+pub(super) fn has_faulty_disk(sources: &MetricSources) -> bool {
+    match &sources.node {
+        Some((node, _)) => node.upgrade().is_some_and(|node| node.groups.root.disk_fault().is_some()),
+        None => sources.disk.upgrade().is_some_and(|disk| disk.is_faulty()),
+    }
+}
+
+pub(super) fn server_refuses_writes(sources: &MetricSources, server: &Shared) -> bool {
+    has_faulty_disk(sources) || server.stats.refuses_writes() || server.replica.stop_cause().is_some()
+}
+
+/// `serving` is set at the only group's leader, and at every node of a grown cluster.
+pub(super) fn cluster_refuses_writes(node: &Node, report: &ClusterReport, serving: Option<&Shared>) -> bool {
+    let Some(leader) = members::leader(&node.root_group.status()).and_then(NodeInfo::from_member) else { return true };
+    let leader = node.peers.peer(&leader.key);
+    let is_full = serving.map_or(leader.refuses_writes, |shared| {
+        shared.stats.refuses_writes() && (report.groups.is_empty() || report.totals.led > 0)
+    });
+    is_full || report.are_writes_stopped || leader.are_writes_stopped || report.totals.leaderless > 0
+}
