@@ -227,6 +227,8 @@ fn load(
 #[test]
 fn a_load_commits_only_if_the_followers_have_space_for_its_tables() {
     let scenario = |group: &TestCluster, _: &mut Rng| {
+        // A log fits its reserves to the disk that it is opened on.
+        (0..NODES).for_each(|at| group.shared.world.machine(node(at)).set_capacity(Some(5 * DISK_BYTES)));
         start_quiet(group, 0..NODES);
         group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
         let (leader, _) = group.shared.leader().ok_or("there is no leader")?;
@@ -239,6 +241,8 @@ fn a_load_commits_only_if_the_followers_have_space_for_its_tables() {
             Err(error @ Error::NoSpace { .. }) if text(&error).contains("the disk of node") => {}
             other => return Err(format!("a load that does not fit: {other:?}")),
         }
+        // The followers look for garbage, such as the staged entries, every ten seconds.
+        group.run_for(15_000 * MS)?;
         load(group, 0..20, || ())?.map_err(text)?;
         transfer_leadership(group, (leader + 1) % NODES)?;
         if read(group, 0..20)? > 0 { Err("values are damaged".to_owned()) } else { converge(group) }

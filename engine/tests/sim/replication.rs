@@ -564,10 +564,14 @@ fn run_with(
     cluster.oracle.stop.set(true);
     cluster.converge(kind)?;
     (0..NODES).for_each(|at| cluster.sim(at).clear_crash_point());
+    // A leader that is elected while the replicas are read writes one more.
+    let lasting = cluster.clocks.as_ref().map(|clocks| clocks.long_lived_keys());
     let mut all: Vec<Contents> = (0..NODES).map(|at| cluster.contents(at)).collect::<Result<_, _>>()?;
-    if cluster.clocks.is_some() {
+    if let Some(lasting) = lasting {
         // Each replica was read by its own clock.
-        all.iter_mut().for_each(|(values, _)| values.retain(|key, _| !key.starts_with(b"passing:")));
+        let expires = |key: &[u8]| key.starts_with(b"passing:") || key.starts_with(b"lasting:");
+        let is_compared = |key: &[u8]| !expires(key) || lasting.iter().any(|it| it.as_bytes() == key);
+        all.iter_mut().for_each(|(values, _)| values.retain(|key, _| is_compared(key)));
     }
     let (lost, acknowledged) = (world.network_stats().lost, cluster.oracle.acknowledged.get());
     // The first election is not a failover.

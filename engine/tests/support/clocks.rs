@@ -35,10 +35,15 @@ impl ClockChecker {
         futures_lite::future::or(expiry_check, self.sample_commit_numbers(&client, term, executor)).await
     }
 
+    /// Those whose write was acknowledged.
+    pub fn long_lived_keys(&self) -> Vec<String> {
+        let acknowledged = |(key, is_acknowledged): (&String, &bool)| is_acknowledged.then(|| key.clone());
+        self.long_lived.borrow().iter().filter_map(acknowledged).collect()
+    }
+
     /// Checks the keys of earlier terms, and writes another.
     async fn check_long_lived_keys(&self, client: &Client, term: Term) -> Option<String> {
-        let acknowledged = |(key, is_acknowledged): (&String, &bool)| is_acknowledged.then(|| key.clone());
-        let keys: Vec<String> = self.long_lived.borrow().iter().filter_map(acknowledged).collect();
+        let keys = self.long_lived_keys();
         client.let_in().await.ok()?;
         if let Some(key) = keys.iter().find(|key| matches!(client.get(Keyspace::DEFAULT, key.as_bytes()), Ok(None))) {
             return Some(format!("{key} expired early, in term {term}"));
