@@ -10,6 +10,7 @@ mod balance;
 mod cluster_node;
 mod connection;
 mod console;
+mod descriptors;
 mod disk_check;
 pub mod files;
 mod follower_backups;

@@ -212,7 +212,9 @@ impl RelayWorker {
         if access.protection().is_local_only() && matches!(client.peer(), Address::Tcp(peer) if is_remote(peer.ip())) {
             return reject(client, PROTECTED.to_owned()).await;
         }
-        if self.clients.get() >= access.settings.maxclients as usize {
+        if self.clients.get() >= access.settings.maxclients as usize
+            || !super::descriptors::admit_client(self.clients.get())
+        {
             return reject(client, MAX_CLIENTS_REPLY.to_owned()).await;
         }
         self.clients.update(|clients| clients + 1);

@@ -145,7 +145,10 @@ impl ShardServer {
             self.thread.executor.spawn(TaskClass::Foreground, Box::pin(async move { reject(stream, PROTECTED).await }));
             return;
         }
-        let max = settings.maxclients as usize;
+        let (max, limit) = match super::descriptors::admit_client(self.thread.shared.registry.count()) {
+            true => (settings.maxclients as usize, "the maxclients limit is reached"),
+            false => (0, "the remaining open files are kept for storage; raise the limit (ulimit -n, LimitNOFILE=)"),
+        };
         let (peer, local) = (format_address(stream.peer()), format_address(stream.local()));
         let is_unix = matches!(stream.local(), Address::Unix(_));
         // The client's end of a Unix socket has no name. Redis shows the socket's path instead.
@@ -162,7 +165,7 @@ impl ShardServer {
                 stats.rejected.add(1);
             }
             self.thread.shared.stats.count_disconnect("maxclients");
-            tracing::warn!("rejected a client: the maxclients limit is reached");
+            tracing::warn!("rejected a client: {limit}");
             self.thread
                 .executor
                 .spawn(TaskClass::Foreground, Box::pin(async move { reject(stream, MAX_CLIENTS_REPLY).await }));

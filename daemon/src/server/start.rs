@@ -8,21 +8,18 @@ use corering_cluster::groups::share;
 use corering_cluster::node_dir::NodeDir;
 use corering_cluster::{chaos, join};
 use corering_engine::Engine;
-use corering_engine::runtime::host::{DESCRIPTORS_AMPLE, descriptors_for_mappings};
 use corering_exec::config::Settings;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 use corering_tls::Tls;
 
+use super::descriptors::fit_maxclients;
 use super::process_state::ProcessState;
 use super::service::{Service, StopReason, close_after};
 use super::sockets::{Sockets, check_free, is_loopback_name};
 use super::{cluster_node, joining, notify, signals, users};
 use crate::directories;
 use crate::logging::LevelHandle;
-
-/// File descriptors besides those of clients: logs, tables, io_uring instances and listeners.
-const OWN_DESCRIPTORS: u64 = 512;
 
 /// Validates the settings as far as possible without opening the database or any socket.
 pub fn check(settings: &Settings) -> Result<(), Failure> {
@@ -114,29 +111,6 @@ pub fn announce(program: &ProcessState, addresses: &str, description: &str) -> R
     }
     notify::ready(&format!("ready on {addresses}"));
     Ok(())
-}
-
-/// Raises the open file limit for `wanted` clients. Returns a lower client limit if that is not
-/// possible.
-fn fit_maxclients(wanted: u32) -> u32 {
-    let needed = u64::from(wanted) + OWN_DESCRIPTORS;
-    // Under a high limit, tables may keep a quarter of the descriptors for their reads.
-    let usable = |limit: u64| if limit < DESCRIPTORS_AMPLE { limit } else { limit - descriptors_for_mappings(limit) };
-    match rlimit::increase_nofile_limit((2 * needed).max(2 * DESCRIPTORS_AMPLE)).map(usable) {
-        Ok(limit) if limit < needed => {
-            let allowed = u32::try_from(limit.saturating_sub(OWN_DESCRIPTORS)).unwrap_or(wanted).max(1);
-            tracing::warn!(
-                "maxclients = {wanted} needs {needed} open files and the limit is {limit}: {allowed} clients are allowed; \
-                 raise the limit (ulimit -n, LimitNOFILE=) for more"
-            );
-            allowed
-        }
-        Ok(_) => wanted,
-        Err(error) => {
-            tracing::warn!(error.message = %error, "cannot read the open file limit; maxclients stays {wanted}");
-            wanted
-        }
-    }
 }
 
 /// Writes the file atomically, because a script may read it at any time.

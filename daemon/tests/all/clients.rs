@@ -322,6 +322,22 @@ fn maxclients_is_enforced() {
 }
 
 #[test]
+fn clients_leave_open_files_for_storage() {
+    let server = Server::standalone(&["--shards", "2", "--memtable-bytes", "1mb", "--segment-bytes", "1mb"]);
+    rlimit::prlimit(server.pid().cast_signed(), rlimit::Resource::NOFILE, Some((300, 300)), None).unwrap();
+    let connect = |_| {
+        let mut client = server.client();
+        client.try_call(&["PING"]).is_ok_and(|reply| !reply.is_error()).then_some(client)
+    };
+    let mut clients = Vec::from_iter((0..300).map_while(connect));
+    assert!((50..200).contains(&clients.len()), "{}", clients.len());
+    (0..100).for_each(|key| clients[0].ok(&format!("SET {key} {}", "v".repeat(100_000))));
+    until("the log names the limit", || server.log_text().contains("open files are kept for storage"));
+    drop(clients);
+    until("clients are admitted again", || connect(0).is_some());
+}
+
+#[test]
 fn idle_clients_are_disconnected_after_the_timeout() {
     let server = Server::start(&[]);
     let mut admin = server.client();
