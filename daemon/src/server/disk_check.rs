@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use corering_engine::ShardId;
+use corering_engine::layout::ShardPaths;
 use parking_lot::Mutex;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -36,11 +38,12 @@ impl State {
 
 impl DiskCheck {
     /// Checks `dir` until the result is dropped.
-    pub fn start(dir: PathBuf) -> Arc<DiskCheck> {
+    pub fn start(dir: PathBuf, shards: impl Iterator<Item = ShardId>) -> Arc<DiskCheck> {
+        let inner = Vec::from_iter(shards.map(ShardPaths::of).flat_map(|paths| [paths.wal, paths.tables]));
         let check = Arc::new(DiskCheck::default());
         let (weak, mut first) = (Arc::downgrade(&check), None);
         let run = move || {
-            while weak.upgrade().map(|check| check.run_once(&dir, &mut first)).is_some() {
+            while weak.upgrade().map(|check| check.run_once(&dir, &inner, &mut first)).is_some() {
                 std::thread::sleep(INTERVAL);
             }
         };
@@ -50,10 +53,11 @@ impl DiskCheck {
         check
     }
 
-    fn run_once(&self, dir: &Path, first: &mut Option<File>) {
+    fn run_once(&self, dir: &Path, inner: &[PathBuf], first: &mut Option<File>) {
         self.0.lock().started_at.get_or_insert_with(Instant::now);
         let is_full = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
-        let error = create_and_write(dir, first).err().filter(|error| !is_full(error));
+        let check_inner = |()| inner.iter().try_for_each(|inner| check_writable(&dir.join(inner)));
+        let error = create_and_write(dir, first).and_then(check_inner).err().filter(|error| !is_full(error));
         let mut state = self.0.lock();
         (state.started_at, state.error) = (state.started_at.filter(|_| error.is_some()), error);
     }
@@ -83,4 +87,9 @@ fn create_and_write(dir: &Path, first: &mut Option<File>) -> io::Result<()> {
     let file = first.get_or_insert(tempfile::tempfile_in(dir)?);
     file.write_all_at(&[0], 0)?;
     file.sync_data()
+}
+
+fn check_writable(dir: &Path) -> io::Result<()> {
+    let checked = rustix::fs::access(dir, rustix::fs::Access::WRITE_OK);
+    checked.map_err(|error| io::Error::new(error.kind(), format!("{error}: {}", dir.display())))
 }

@@ -68,7 +68,8 @@ impl Service {
         let mut service = Service::new(program, shared, Arc::new(ServingThreads::new(engine.shard_count())))?;
         // Without monitoring, an idle server leaves its disk alone.
         if program.settings.metrics.is_some() {
-            program.metrics()?.set_disk(service.disk.insert(DiskCheck::start(program.settings.dir.clone())));
+            let disk = DiskCheck::start(program.settings.dir.clone(), service.shared.shards());
+            program.metrics()?.set_disk(service.disk.insert(disk));
         }
         program.console.iter().for_each(|console| console.attach(&service.shared, &service.threads));
         match start_shards(&service.shared, &service.threads, sockets) {

@@ -347,13 +347,15 @@ fn a_server_that_cannot_create_files_is_not_ready_and_reports_refused_writes() {
     let server = Server::standalone(&["--metrics", "127.0.0.1:0"]);
     let refuses = || scrape(metrics_port(&server)).contains("\ncorering_refuses_writes 1");
     until("the server is ready", || is_ready(&server) && !refuses());
-    let elsewhere = server.dir().with_extension("moved");
-    std::fs::rename(server.dir(), &elsewhere).unwrap();
-    until("the fault is logged", || server.log_text().contains("the data disk is faulty: No such file"));
-    assert!(!is_ready(&server) && refuses());
-    std::fs::rename(&elsewhere, server.dir()).unwrap();
-    until("its end is logged", || server.log_text().contains("the data disk works again"));
-    assert!(is_ready(&server) && !refuses());
+    for (before, dir) in [server.dir(), &server.dir().join("shard-0000/tables")].into_iter().enumerate() {
+        let elsewhere = dir.with_extension("moved");
+        std::fs::rename(dir, &elsewhere).unwrap();
+        until("the fault is reported", || !is_ready(&server) && refuses());
+        until("it is logged", || server.log_text().matches("data disk is faulty: No such file").count() > before);
+        std::fs::rename(&elsewhere, dir).unwrap();
+        until("its end is logged", || server.log_text().contains("the data disk works again"));
+        until("the server is ready again", || is_ready(&server) && !refuses());
+    }
 }
 
 #[test]
