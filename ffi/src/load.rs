@@ -308,6 +308,8 @@ pub unsafe extern "C" fn corering_load_progress(
 /// Commits the load: all its keys become durable and visible at once, with one version. Other
 /// writes wait briefly at the end of the commit. After a failure other than POISONED, the database
 /// is unchanged. The load cannot be retried; a second call repeats the result of the first.
+/// Over a connection, OUTCOME_UNKNOWN is another exception. Several groups each commit their own
+/// keys, so a part of the load may then be stored.
 ///
 /// A load of more than 1 MiB, or a quarter of a memtable, bypasses the log. A watch receives its
 /// keys only if they fit the watch's limit, and otherwise ends with COMPACTED. Afterwards no watch
