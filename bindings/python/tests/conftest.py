@@ -50,4 +50,4 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     """Tests that open their own directories are the same for every backend."""
     if BACKEND != "directory":
         items[:] = [item for item in items if "db" in item.fixturenames or not item.path.name.startswith("test_")]
-        items[:] = [item for item in items if all(BACKEND in mark.args for mark in item.iter_markers("backends"))]
+    items[:] = [item for item in items if all(BACKEND in mark.args for mark in item.iter_markers("backends"))]

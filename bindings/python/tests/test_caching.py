@@ -60,6 +60,11 @@ def test_a_value_beyond_the_limit_is_refused_and_evicts_nothing(db: corering.Dat
         with db.transaction() as tx:
             tx.put(b"large", large)
 
+    def beside_range_delete() -> None:
+        with db.batch() as batch:
+            batch.delete_range(b"absent")
+            batch.put(b"large", large)
+
     def prepared() -> None:
         with db.transaction() as tx:
             tx.put(b"large", large)
@@ -71,7 +76,7 @@ def test_a_value_beyond_the_limit_is_refused_and_evicts_nothing(db: corering.Dat
         lambda: db.append(b"large", large),
         lambda: db.put_sequential(b"{large}", large),
         lambda: db.batch().put(b"large", large).commit(),
-        lambda: db.batch().delete_range(b"absent").put(b"large", large).commit(),
+        beside_range_delete,
         in_batch,
         in_transaction,
         prepared,
