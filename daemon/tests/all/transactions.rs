@@ -639,6 +639,11 @@ fn acknowledged_writes_survive_the_loss_of_the_log_buffers() {
                 });
             }
         });
+        // The logs catch up every few journal writes, and a slow writer's last ones have a record each.
+        let (mut client, values) = (server.client(), (1..=20).map(|i| format!("{crashes}:{i}")));
+        let pipeline = values.flat_map(|it| encode(&["MSET", "a", &it, "b", &it, "c", &it, "d", &it]));
+        client.send_raw(&Vec::from_iter(pipeline)).unwrap();
+        (1..=20).for_each(|_| assert_eq!(client.reply().unwrap(), Value::Simple(b"OK".to_vec())));
         server.kill();
         for shard in ["shard-0000", "shard-0001"] {
             std::fs::remove_file(server.dir().join(shard).join("stage")).unwrap();
@@ -646,6 +651,9 @@ fn acknowledged_writes_survive_the_loss_of_the_log_buffers() {
         journaled += log_stats(&server)("unlogged_records");
         server = Server::start_in(server.dir(), &[]);
         let mut client = server.client();
+        for key in ["a", "b", "c", "d"] {
+            assert_eq!(client.text(&format!("GET {key}")), format!("{crashes}:20"));
+        }
         for writer in 0..8 {
             (0..15).for_each(|i| assert_eq!(client.text(&format!("GET {writer}:{i}")), format!("{crashes}:{i}")));
             for half in ["left", "right"] {
