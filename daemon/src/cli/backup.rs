@@ -25,7 +25,7 @@ use crate::timestamp::{format_timestamp, parse_timestamp};
 
 /// A backup of a closed database retains this much of each log, which its server's watches and log
 /// archive may still need.
-const HISTORY_BYTES: u64 = 1 << 40;
+const HISTORY_BYTES: u64 = u64::MAX;
 
 /// Commit numbers stay below 2^53, for clients whose numbers are doubles.
 const TOKEN_MAX: u64 = 1 << 52;

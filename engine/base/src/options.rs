@@ -131,10 +131,11 @@ pub struct Options {
     /// [`SEGMENT_BYTES_MAX`]. The first segments are smaller. Default: 64 MiB.
     pub segment_bytes: u64,
     /// Bytes of each shard's log to retain beyond what recovery needs, so that watches can start in
-    /// the past. Default: 0.
+    /// the past. All shards together retain at most a quarter of the free disk space, unless this
+    /// is `u64::MAX`. Default: 0.
     pub history_bytes: u64,
     /// Directory of the log archive, which receives every commit and allows point-in-time recovery
-    /// to any second. Each shard then retains at least 256 MiB of its log. Default: no archive.
+    /// to any second. Each shard then retains up to 256 MiB of its log for it. Default: no archive.
     pub keep_log: Option<PathBuf>,
     /// Maximum number of requests queued for one shard, at least 2. Further requests fail with
     /// [`Error::Busy`]. Default: 8192.

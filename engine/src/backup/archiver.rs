@@ -177,6 +177,11 @@ impl Archiver {
             Seal { upto: progress.upto, wall_ms, ring_version: progress.ring_version, next: progress.next.clone() };
         self.dir.append(after, &seal.encode())?;
         self.dir.sync()?;
+        for (shard, next) in self.client.shards().iter().zip(&progress.next) {
+            if shard.with_core(|core| core.log_mut().set_archived(*next)) {
+                shard.preallocate.set();
+            }
+        }
         self.progress = Some(progress);
         self.dir.end_file_if_full();
         Ok(())

@@ -47,7 +47,12 @@ pub async fn compactor(tasks: Rc<ShardTasks>) {
 async fn compact_in_turn(tasks: &ShardTasks) {
     let handle = &tasks.handle;
     let weak = Arc::downgrade(handle);
-    tasks.table_manager.on_disk_full(move || weak.upgrade().iter().for_each(|handle| handle.compaction.set()));
+    tasks.table_manager.on_disk_full(move || {
+        if let Some(handle) = weak.upgrade() {
+            handle.compaction.set();
+            handle.preallocate.set();
+        }
+    });
     let mut limits = CompactionLimits::default();
     // Number of waiters for the running compaction.
     let mut waiters = 0;

@@ -2,7 +2,8 @@
 //! needed, refuses puts when the disk is full, and frees log files when the shard is idle.
 //!
 //! Guards: a segment is created only if there remains space to flush all memtables, plus the data
-//! that the segment may hold.
+//! that the segment may hold. Large segments and history take only a share of the free space, so
+//! one shard's log does not stop the writes of the others.
 //! Does not: reclaim the space of deleted data (`compactor.rs`).
 
 use std::rc::Rc;
@@ -13,7 +14,7 @@ use corering_base::ids::{CommitTs, Lsn};
 use corering_base::pending::pending;
 use corering_lsm::garbage_estimate::estimate_live_memtable_bytes;
 use corering_runtime::{BLOCK, off_core};
-use corering_wal::{PreallocatedSegment, Segment};
+use corering_wal::PreallocatedSegment;
 use futures_lite::future::or;
 
 use super::background::{ATTEMPTS, RETRY, ShardTasks};
@@ -34,6 +35,9 @@ const RESUME_SEGMENTS: u64 = 4;
 /// That requirement is capped at the disk size divided by this. A small disk may lack the space
 /// even after everything is deleted.
 const RESUME_DISK_DIVISOR: u64 = 32;
+/// The shards' next segments, their history and their files for recycling each take at most 1/n of
+/// the free space.
+const FREE_SPACE_DIVISOR: u64 = 4;
 
 /// Maximum steps to shrink the log: replace the preallocated segment, write a batch into an empty
 /// segment, and roll over from that segment.
@@ -75,7 +79,8 @@ pub async fn segment_preallocator(tasks: Rc<ShardTasks>) {
             let recycle_max = core.memtable_bytes.saturating_mul(memtables) / log.dir().segment_bytes + 1;
             (log.segment_to_preallocate(), recycle_max, log.refuses_puts())
         });
-        let too_many = tasks.retired.borrow().len() as u64 > recycle_max;
+        tasks.trim_history_to_space();
+        let too_many = tasks.retired.borrow().len() as u64 > recycle_max || tasks.lacks_space_for_retired();
         let done = match wanted {
             Some((sequence, batch_bytes)) => preallocator.preallocate(&tasks, sequence, batch_bytes).await,
             None if too_many => tasks.remove_oldest().await.map(drop),
@@ -232,14 +237,41 @@ impl ShardTasks {
         // The oldest trimmed segment's file can be recycled.
         let left = left + self.retired.borrow().front().map_or(0, |old| old.file.size().unwrap_or(0));
         let in_log = self.handle.with_core(|core| core.log().bytes_to_apply());
+        // The other shards may be making the same choice just now.
+        let share = self.table_manager.share_of(left / FREE_SPACE_DIVISOR).max(min_bytes);
         let mut bytes = full;
-        while bytes + flushed_size_max(in_log + bytes) > left {
+        while bytes > share || bytes + flushed_size_max(in_log + bytes) > left {
             if bytes == min_bytes {
                 return None;
             }
             bytes = (bytes / 2).next_multiple_of(BLOCK as u64).max(min_bytes);
         }
         Some(bytes)
+    }
+
+    /// The space that this shard may use for log files that nothing needs.
+    fn spare_space(&self) -> u64 {
+        let manager = &self.table_manager;
+        let left = if manager.is_disk_full() { Some(0) } else { manager.available_space() };
+        left.map_or(u64::MAX, |left| manager.share_of(left / FREE_SPACE_DIVISOR))
+    }
+
+    fn trim_history_to_space(&self) {
+        // Tools keep all history, because they do not know what an archive needs.
+        if self.handle.with_core(|core| !matches!(core.log().dir().history_bytes, 0 | u64::MAX)) {
+            let spare = self.spare_space();
+            let trimmed = self.handle.with_core(|core| core.log_mut().trim_history(spare));
+            self.retired.borrow_mut().extend(trimmed);
+        }
+    }
+
+    fn lacks_space_for_retired(&self) -> bool {
+        let bytes = self.retired_bytes();
+        bytes > 0 && bytes > self.spare_space()
+    }
+
+    fn retired_bytes(&self) -> u64 {
+        self.retired.borrow().iter().map(|old| old.file.size().unwrap_or(0)).sum()
     }
 
     /// Publishes to the other shards how much space this shard needs to flush its memtables.
@@ -303,8 +335,7 @@ impl ShardTasks {
     }
 
     fn publish_recycled_bytes(&self) {
-        let size = |old: &Segment| old.file.size().unwrap_or(0);
-        let bytes = self.retired.borrow().iter().map(size).sum();
+        let bytes = self.retired_bytes();
         self.handle.with_core(|core| core.log_mut().set_recycled_bytes(bytes));
     }
 

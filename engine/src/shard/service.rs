@@ -169,6 +169,9 @@ impl OfflineShard {
         if journal.is_replicated() {
             log.enable_replication();
         }
+        if env.options.keep_log.is_some() {
+            log.set_archived(corering_base::ids::Lsn::ZERO);
+        }
         let tables = self.table_manager.tables();
         let Replay { memory, full, .. } = self.replay;
         let state = Arc::new(ReadState {

@@ -193,3 +193,44 @@ fn a_limit_can_be_set_on_a_full_disk_and_frees_it() {
     });
     ended.unwrap();
 }
+
+/// Returns the size of the logs after `rounds` of overwriting the same 1 MB, with a restart halfway.
+fn overwrite(capacity: u64, options: &Options, rounds: u8) -> u64 {
+    let config = SimConfig { step_budget: 20_000_000, capacity: Some(capacity), ..SimConfig::of_seed(0) };
+    let sim = Sim::with(0, config, Disk::new());
+    for _ in 0..2 {
+        let ended = sim.block_on(async {
+            let (engine, timer) = (Engine::open_on(sim.host(), options.clone()).await.unwrap(), sim.executor("timer"));
+            for round in 0..rounds / 2 {
+                for key in 0..34 {
+                    put(&engine, key, round).await.unwrap();
+                }
+                timer.sleep(Duration::from_millis(150)).await;
+            }
+            timer.sleep(Duration::from_secs(2)).await;
+            assert_eq!(engine.stats().backups.archive.and_then(|archive| archive.gap), None);
+            engine.close_async().await.unwrap();
+        });
+        ended.unwrap();
+    }
+    sim.disk(|disk| disk.files().iter().filter(|(name, _)| name.contains("/wal/")).map(|(_, len)| len).sum())
+}
+
+#[test]
+fn history_does_not_fill_a_small_disk() {
+    let kept = overwrite(CAPACITY, &Options { history_bytes: 1 << 30, ..options() }, 40);
+    assert!(kept > overwrite(CAPACITY, &options(), 4), "some history fits, but the logs have {kept} bytes");
+}
+
+/// The archive takes half of the same disk.
+#[test]
+fn archived_history_does_not_fill_a_small_disk_and_the_rest_is_kept() {
+    overwrite(3 * CAPACITY, &Options { keep_log: Some("kept".into()), ..options() }, 36);
+}
+
+#[test]
+fn the_segments_of_one_shard_leave_space_for_the_others() {
+    let options = Options { segment_bytes: 64 << 20, ..options() };
+    let (tight, roomy) = (overwrite(3 * CAPACITY, &options, 20), overwrite(1 << 40, &options, 20));
+    assert!(tight < roomy && tight < 3 * CAPACITY / 2, "logs of {tight} and {roomy} bytes");
+}

@@ -30,7 +30,7 @@ impl TableManager {
     }
 
     /// This shard's share of a limit of the process, which may hold all groups of a cluster.
-    pub(super) fn share_of(&self, limit: u64) -> u64 {
+    pub(crate) fn share_of(&self, limit: u64) -> u64 {
         let slots = self.home.slots.map_or(SLOTS, |slots| slots.len().max(SLOTS / 16));
         let shards = self.home.options.shards.unwrap_or(self.home.shards);
         (u128::from(limit) * u128::from(slots) / u128::from(SLOTS) / u128::from(shards)) as u64

@@ -150,6 +150,8 @@ pub struct Log {
     disk_full: Option<Error>,
     /// See [`Log::set_recycled_bytes`].
     recycled_bytes: u64,
+    /// See [`Log::set_archived`].
+    archived: Lsn,
     /// Minimum capacity of the next preallocated segment.
     min_preallocated_bytes: u64,
     /// The commit up to which the owner last reported all commits as settled.
@@ -204,6 +206,7 @@ impl Log {
             preallocation_error: None,
             disk_full: None,
             recycled_bytes: 0,
+            archived: Lsn(u64::MAX),
             min_preallocated_bytes: 0,
             settled: CommitTs::ZERO,
             detector_tick: Arc::default(),

@@ -192,8 +192,24 @@ impl Log {
     /// longer needed.
     pub fn trim(&mut self, applied: Lsn) -> Vec<Segment> {
         self.marks.set_applied(applied);
-        let trimmed = self.segments.take_trimmed(applied, self.dir.history_bytes);
-        self.marks.set_trimmed(self.segments.first_lsn().min(applied));
+        self.trim_before(applied, self.dir.history_bytes)
+    }
+
+    /// Notes that the log archive still needs the log from `next` on. Returns whether it is done
+    /// with another segment.
+    pub fn set_archived(&mut self, next: Lsn) -> bool {
+        let before = std::mem::replace(&mut self.archived, next);
+        self.segments.sealed.iter().any(|segment| before < segment.end() && segment.end() <= next)
+    }
+
+    /// Returns the segments beyond `history_bytes` that neither recovery nor the archive needs.
+    pub fn trim_history(&mut self, history_bytes: u64) -> Vec<Segment> {
+        self.trim_before(self.marks.applied().min(self.archived), history_bytes)
+    }
+
+    fn trim_before(&mut self, needed_from: Lsn, history_bytes: u64) -> Vec<Segment> {
+        let trimmed = self.segments.take_trimmed(needed_from, history_bytes);
+        self.marks.set_trimmed(self.segments.first_lsn().min(self.marks.applied()));
         trimmed
     }
 }
