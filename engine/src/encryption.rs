@@ -94,6 +94,7 @@ pub fn unlock_or_create(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Arc
 /// written. After a crash one of the two keys fits, and the same call completes the rotation.
 pub fn rotate_key(dir: &Path, old: &EncryptionKey, new: &EncryptionKey) -> Result<()> {
     check_keyring(dir, Some(old))?;
+    crate::check::check_no_handles(dir)?;
     rotate_key_on(&(Arc::new(Machine::new(dir, false)?) as _), old, new)
 }
 

@@ -151,6 +151,8 @@ def test_a_handle_stays_with_its_database_or_fails(tmp_path: Path, change: str) 
         elif change == "destroy":
             with pytest.raises(corering.LockedError):
                 corering.destroy(tmp_path / "first")
+            with pytest.raises(corering.LockedError):
+                corering.convert(tmp_path / "first", tmp_path / "copy", new_key=os.urandom(32))
             assert db[b"name"] == b"first"
             db.close()
             assert corering.destroy(tmp_path / "first") is not None

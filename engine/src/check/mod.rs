@@ -170,6 +170,12 @@ pub(crate) fn lock(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync>> {
     lock_to_read(fs)
 }
 
+/// Refuses a shared directory that has handles, although it may have no owner just now.
+pub(crate) fn check_no_handles(dir: &Path) -> Result<()> {
+    let is_shared = corering_runtime::host::InUse::is_marked(dir);
+    if is_shared { Err(Error::Locked { path: dir.to_owned(), holder_pid: None }) } else { Ok(()) }
+}
+
 /// Locks engines and backups out while a directory is read.
 pub(crate) fn lock_to_read(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync>> {
     let root = fs.root();

@@ -19,13 +19,13 @@ use corering_runtime::host::Machine;
 use super::target::Target;
 use super::{Losses, copy_shards, identify_source};
 use crate::backup::{begin_restore, forget_mark, restored_env};
-use crate::check::lock;
+use crate::check::{check_no_handles, lock};
 use crate::encryption::{EncryptionKey, create_keyring, remove_keyring, unlock, unlock_dir};
 use crate::engine::Engine;
 use crate::shard::recover::create_shard;
 
 /// Recovering the source must not trim log that its watches or its archive still need.
-const HISTORY_BYTES: u64 = 1 << 40;
+const HISTORY_BYTES: u64 = u64::MAX;
 
 /// The master keys of a [`convert`]. `None` means not encrypted.
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +40,7 @@ pub struct ConversionKeys<'a> {
 /// The copy continues the commit numbers, but has no history for watches, and needs new backups.
 pub fn convert(from: &Path, to: &Path, keys: ConversionKeys<'_>, progress: &mut dyn FnMut(&Path)) -> Result<()> {
     let source = unlock_dir(from, keys.from)?;
+    check_no_handles(from)?;
     futures_lite::future::block_on(convert_on(source, Arc::new(Machine::new(to, true)?), keys, progress))
 }
 
