@@ -31,13 +31,16 @@ type Answer = (Vec<Option<SessionInfo>>, Vec<SessionId>);
 pub(crate) struct GuestRequests {
     /// Each client has at most one here. `None` once the leader has stopped.
     waiting: Mutex<Option<Vec<Request>>>,
+    /// Guests to ask about before the next regular check.
+    ending: Mutex<Vec<SessionId>>,
     arrived: Event,
     pub waits: Mutex<WaitReports>,
 }
 
 impl Default for GuestRequests {
     fn default() -> GuestRequests {
-        GuestRequests { waiting: Mutex::new(Some(Vec::new())), arrived: Event::default(), waits: Mutex::default() }
+        let (ending, arrived, waits) = Default::default();
+        GuestRequests { waiting: Mutex::new(Some(Vec::new())), ending, arrived, waits }
     }
 }
 
@@ -57,6 +60,14 @@ impl Leader {
         self.guests.waiting.lock().as_mut().ok_or(crate::CallError::Unavailable)?.push((key, completer));
         self.guests.arrived.set();
         admitted.await?
+    }
+
+    /// Asks the root group now whether a session has ended, if it is a guest here.
+    pub fn check_guest(&self, id: SessionId) {
+        if !self.group.is_root() && self.client.session(id).is_some() {
+            self.guests.ending.lock().push(id);
+            self.guests.arrived.set();
+        }
     }
 }
 
@@ -86,9 +97,9 @@ impl Groups {
             timeout(executor, pause, leader.guests.arrived.wait()).await;
             let requests = leader.guests.waiting.lock().as_mut().map(std::mem::take).unwrap_or_default();
             let (wanted, waiters): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
-            let mut guests = Vec::new();
+            let mut guests = std::mem::take(&mut *leader.guests.ending.lock());
             if self.now_ns() >= check_ns {
-                guests.extend(leader.client.sessions().iter().map(|session| session.id));
+                guests = leader.client.sessions().iter().map(|session| session.id).collect();
                 let pause = if guests.is_empty() {
                     self.until_tick()
                 } else {

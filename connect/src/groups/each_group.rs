@@ -18,7 +18,7 @@ use crate::stats::corering_stats;
 use crate::status::corering_status::*;
 use crate::{Error, Result};
 
-const END_POLL: Duration = Duration::from_millis(5);
+const END_POLL: Duration = Duration::from_millis(2);
 
 fn in_doubt(error: Error) -> Error {
     if is_unavailable(&error) { Error::unknown(error) } else { error }
@@ -72,6 +72,7 @@ impl Group {
                 encoded(client.enforce_cache_limit(keyspace).await?)
             }
             Query::AwaitSessionEnd { id } => {
+                self.leader.check_guest(id);
                 let ended = async {
                     while client.is_session_stored(id)? {
                         executor.sleep(END_POLL).await;

@@ -77,7 +77,7 @@ async fn send_requests(cluster: Rc<Cluster>, width: usize, count: usize) {
     }
 }
 
-fn fast_machine(seed: u64) -> SimConfig {
+pub fn fast_machine(seed: u64) -> SimConfig {
     let time_ns = (20_000, 20_000);
     let latency = Latency { transfer_ns: time_ns, sync_ns: time_ns, name_ns: time_ns, tail_one_in: u64::MAX };
     SimConfig { latency, pace: StepTiming::Steady, ..SimConfig::of_seed(seed) }

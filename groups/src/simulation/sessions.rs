@@ -3,11 +3,13 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use corering_engine::{Acquire, Error, FencingToken, Grant, Mode, NewSession, Result, SessionKey, Wait};
 use corering_simulator::Link;
 
-use super::cluster::{Cluster, FAILOVER, MS, with_cluster};
+use super::cluster::{Cluster, FAILOVER, MS, with_cluster, with_machines};
+use super::costs::fast_machine;
 use super::{Bug, Canary, EngineCanary, finds, for_each_seed};
 use crate::frames::{Call, Frame, Message};
 
@@ -133,4 +135,33 @@ fn a_lock_is_freed_only_by_the_end_of_its_session() {
     ] {
         finds(bug, "two holders", 0..2, run);
     }
+}
+
+#[test]
+fn a_lock_passes_on_without_waiting_for_the_regular_check_of_guests() {
+    const HOLDERS: u32 = 20;
+    let hand_over = async |cluster: Rc<Cluster>| {
+        let started_ns = cluster.world.now_ns();
+        for _ in 0..HOLDERS {
+            let session = open_lasting_session(&cluster).await;
+            while acquire(&cluster, session, 0).await.is_err() {
+                cluster.executor.sleep(MS).await;
+            }
+            cluster.request(None, async move |leader| leader.client.kill_session(session.id).await).await.unwrap();
+            let check = cluster.request(Some(b"}\0"), async move |leader| {
+                leader.check_guest(session.id);
+                Ok(())
+            });
+            check.await.unwrap();
+        }
+        Duration::from_nanos(cluster.world.now_ns() - started_ns) / HOLDERS
+    };
+    let run = |cluster: &Rc<Cluster>| {
+        cluster.split_into(2);
+        cluster.settle();
+        cluster.block_on(hand_over)
+    };
+    let each = with_machines(0, 3, Some(fast_machine(0)), Link::RELIABLE, |_| (), run);
+    let tick = FAILOVER / 7;
+    assert!(each < tick / 2, "{each:?}");
 }
