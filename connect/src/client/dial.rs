@@ -210,7 +210,8 @@ impl Dialer {
                 }
             }
             if failure.status == CORERING_ERROR_DISCONNECTED || error.status == CORERING_ERROR_BUSY {
-                if strangers > 0 && !tried.is_empty() {
+                // A follower's answer must not hide why its leader was not reached.
+                if !tried.is_empty() && (strangers > 0 || error.status == CORERING_ERROR_BUSY) {
                     error.message += &format!("; {failure}");
                 }
                 failure = error;
