@@ -314,6 +314,7 @@ message! {
         51 => LoadPut { object: u64, writes: &'a [u8] },
         52 => LoadProgress { object: u64 },
         53 => LoadCommit { object: u64 },
+        54 => LoadPrepare { object: u64 },
 
         60 => Keyspace { name: &'a [u8], op: KeyspaceOp },
         61 => Keyspaces,
@@ -395,6 +396,7 @@ impl Request<'_> {
             | Session { .. }
             | Load { .. }
             | LoadPut { .. }
+            | LoadPrepare { .. }
             | LoadProgress { .. }
             | Keyspace { .. }
             | Keyspaces
@@ -410,9 +412,10 @@ impl Request<'_> {
     /// The object whose state is unknown if this call gets no reply.
     pub fn changed_object(&self) -> Option<u64> {
         match self {
-            Request::Page { object, .. } | Request::Tx { object, .. } | Request::LoadPut { object, .. } => {
-                Some(*object)
-            }
+            Request::Page { object, .. }
+            | Request::Tx { object, .. }
+            | Request::LoadPut { object, .. }
+            | Request::LoadPrepare { object } => Some(*object),
             _ => None,
         }
     }

@@ -142,6 +142,7 @@ impl Request<'_> {
             | RollbackPrepared { .. }
             | Session { .. }
             | LoadPut { .. }
+            | LoadPrepare { .. }
             | LoadProgress { .. }
             | LoadCommit { .. }
             | Keyspace { .. }

@@ -197,3 +197,17 @@ def test_a_load_over_groups_waits_only_for_its_own_keys(db: corering.Database, s
         committed.result()
     db.commit_prepared("5 is not loaded")
     assert (len(db), db[b"5"]) == (601, bytes(size))
+
+
+@pytest.mark.backends("grown", "three-grown")
+@pytest.mark.parametrize("size", [10, 10_000])
+def test_a_load_that_one_group_refuses_commits_in_none(db: corering.Database, size: int) -> None:
+    with db.transaction() as tx:
+        tx.put(b"5", b"prepared")
+        tx.prepare("holder")
+    load = db.load()
+    load.update((b"%d" % n, bytes(size)) for n in range(600))
+    with pytest.raises(corering.BusyError):
+        load.commit()
+    db.commit_prepared("holder")
+    assert dict(db) == {b"5": b"prepared"}

@@ -491,3 +491,17 @@ def test_a_timeout_ends_the_wait_for_a_key_lock(db: corering.Database) -> None:
         with pytest.raises(corering.TransactionTooOldError), db.transaction(timeout=0.2) as waiter:
             waiter.get_for_update(b"k")
         holder.put(b"k", b"v")
+
+
+def test_a_sync_follows_the_batches_that_were_queued_before_it(db: corering.Database) -> None:
+    async def main() -> None:
+        async with AsyncDatabase(db) as tasks:
+            batches = [tasks.batch().put(b"a%d" % n, b"").put(b"b%d" % n, b"").incr(b"total") for n in range(12)]
+            commits = [asyncio.ensure_future(tasks.commit(batch)) for batch in batches]
+            await asyncio.sleep(0)
+            await tasks.sync()
+            total = db.get(b"total")
+            await asyncio.gather(*commits)
+            assert total == b"12"
+
+    asyncio.run(main())

@@ -407,6 +407,7 @@ impl Session {
             | Request::Page { .. }
             | Request::Pause { .. }
             | Request::LoadPut { .. }
+            | Request::LoadPrepare { .. }
             | Request::LoadProgress { .. }
             | Request::LoadCommit { .. } => Ok(()),
         }

@@ -115,6 +115,7 @@ impl Session {
             Request::Load { order, .. } => self.begin_load(header, order),
             Request::LoadPut { object, writes } => self.add_to_load(object, writes).await,
             Request::LoadProgress { object } => self.load_progress(object),
+            Request::LoadPrepare { object } => self.prepare_load(object).await,
             Request::LoadCommit { object } => self.commit_load(object).await,
 
             Request::Keyspace { name, op } => match op {

@@ -46,13 +46,47 @@ impl Session {
             self.admit(&request)?;
             return self.execute_here(header, request).await;
         };
+        if matches!(request, Request::Sync) {
+            self.await_writes_before(header.id).await;
+        }
+        let is_commit = matches!(request, Request::Batch { .. } | Request::Tx { .. } | Request::Service { .. })
+            && request.effect() != Effect::Read
+            && (header.wait_ms == 0 || !matches!(request, Request::Service { .. }));
+        self.committing.borrow_mut().extend(is_commit.then_some(header.id));
+        let result = self.execute_as_leader(group, header, request, decode).await;
+        self.committing.borrow_mut().remove(&header.id);
+        result
+    }
+
+    async fn await_writes_before(&self, id: u64) {
+        while self.committing.borrow().range(..id).next().is_some()
+            || self.delayed.borrow().iter().any(|(_, earlier)| *earlier < id)
+        {
+            self.executor.sleep(DELAY_POLL).await;
+        }
+    }
+
+    /// `decode` returns the request again, for a retry.
+    async fn execute_as_leader<'a>(
+        &self,
+        group: &Group,
+        header: Header,
+        request: Request<'a>,
+        decode: impl Fn() -> Result<Request<'a>>,
+    ) -> Encoded {
         match (request.source(), &request) {
             (Some(Source::Snapshot { .. } | Source::Transaction { .. }), _)
             | (_, Request::Begin { .. } | Request::Tx { .. } | Request::Page { .. }) => {
                 self.admit(&request)?;
                 return Box::pin(self.execute_on_object(group, header, request)).await;
             }
-            (_, Request::LoadPut { .. } | Request::LoadCommit { .. } | Request::Watch { .. }) => {
+            (
+                _,
+                Request::LoadPut { .. }
+                | Request::LoadPrepare { .. }
+                | Request::LoadCommit { .. }
+                | Request::Watch { .. },
+            ) => {
                 if !matches!(request, Request::Watch { .. }) || header.wait_ms == 0 {
                     group.await_resolves(&*self.executor).await;
                 }
@@ -240,12 +274,6 @@ impl Session {
             | Request::Keyspace { .. }
             | Request::CommitPrepared { .. }
             | Request::RollbackPrepared { .. } => Err(Error::malformed()),
-            Request::Sync => {
-                while self.delayed.borrow().iter().any(|(_, id)| *id < header.id) {
-                    self.executor.sleep(DELAY_POLL).await;
-                }
-                self.execute_here(header, request).await
-            }
             // These read indexes in memory, which know nothing of intents.
             Request::Service { .. } | Request::OwnerOf { .. }
                 if request.effect() == Effect::Read && header.wait_ms == 0 =>

@@ -67,6 +67,8 @@ pub struct Session {
     pub slots: Cell<Option<SlotRange>>,
     /// The key and id of each operation that waits to start. Later ones of its key wait behind it.
     pub delayed: RefCell<BTreeSet<(Vec<u8>, u64)>>,
+    /// With groups: the other writes that may take several steps or attempts. A sync waits for them.
+    pub committing: RefCell<BTreeSet<u64>>,
     /// The writes that later calls could overtake; see [`Session::in_order`].
     pub unplaced: Cell<usize>,
     pub placed: Event,
@@ -100,6 +102,7 @@ impl Session {
             group: host.group(),
             slots: Cell::default(),
             delayed: RefCell::default(),
+            committing: RefCell::default(),
             unplaced: Cell::default(),
             placed: Event::default(),
             has_ended: Cell::default(),

@@ -174,6 +174,12 @@ impl Session {
         encoded(self.object::<OpenLoad>(object)?.monitor.progress())
     }
 
+    pub async fn prepare_load(&self, object: u64) -> Encoded {
+        let open = self.object::<OpenLoad>(object)?;
+        open.load.replace(Some(open.take()?.prepare().await?));
+        encoded(())
+    }
+
     pub async fn commit_load(&self, object: u64) -> Encoded {
         encoded(self.object::<OpenLoad>(object)?.take()?.commit().await?)
     }

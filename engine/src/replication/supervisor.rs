@@ -110,7 +110,8 @@ impl Supervisor {
         let mut reports = self.monitor.reports(status);
         let ignored = Vec::from_iter(Disks { status, reports: &reports }.ignored_learners().map(|it| it.id));
         reports.retain(|(_, report)| !ignored.contains(&report.from));
-        let Some(QuotaLimit { bytes, node }) = self.admission.limit(used, &reports) else { return };
+        let taken = used + entries.quota.reserved();
+        let Some(QuotaLimit { bytes, node }) = self.admission.limit(taken, &reports) else { return };
         let disk_of = |node| format!("the disk of node {node}").into();
         entries.quota.set_limit(bytes, disk_of(node));
         let followers = reports.iter().filter(|(_, report)| report.from != status.id);

@@ -9,7 +9,7 @@ use corering_engine::format::mirror_file::MirrorFile;
 use corering_engine::format::superblock::Superblock;
 use corering_engine::raft::RaftGroup as _;
 use corering_engine::root::{SUPERBLOCK_FILE, above_all_issued};
-use corering_engine::{Client, CommitTs, Error, Expiry, Keyspace, LoadOrder, WriteOptions};
+use corering_engine::{Client, CommitTs, Error, Expiry, Keyspace, Load, LoadOrder, WriteOptions};
 use corering_simulator::{CrashKind, Fault, FaultRule, Faults, Rng, Trigger};
 
 use crate::joining::{ClusterState, MS, NODES, TestCluster, converge, node, run_with, text};
@@ -204,12 +204,7 @@ fn replicas_survive_disks_that_another_program_fills() {
     for_each_seed(0..3, |seed| run_with(seed, scenario));
 }
 
-/// Stages the keys, calls `before_commit`, and returns the outcome of the commit.
-fn load(
-    group: &TestCluster,
-    keys: Range<u64>,
-    before_commit: impl FnOnce(),
-) -> Result<Result<CommitTs, Error>, String> {
+fn stage(group: &TestCluster, keys: Range<u64>) -> Result<Load, String> {
     let staged = at_leader(group, async |client| {
         let mut load = client.load(LoadOrder::Sorted)?;
         for n in keys {
@@ -217,7 +212,23 @@ fn load(
         }
         Ok::<_, Error>(load)
     });
-    let staged = staged?.map_err(text)?;
+    staged?.map_err(text)
+}
+
+/// Leaves the followers the space of this many values.
+fn leave_followers(group: &TestCluster, leader: usize, values: u64) {
+    for machine in (0..NODES).filter(|at| *at != leader).map(|at| group.shared.world.machine(node(at))) {
+        machine.set_capacity(Some(machine.disk(|disk| disk.bytes_used()) + values * VALUE_BYTES as u64));
+    }
+}
+
+/// Stages the keys, calls `before_commit`, and returns the outcome of the commit.
+fn load(
+    group: &TestCluster,
+    keys: Range<u64>,
+    before_commit: impl FnOnce(),
+) -> Result<Result<CommitTs, Error>, String> {
+    let staged = stage(group, keys)?;
     group.run_for(2000 * MS)?;
     before_commit();
     group.run_for(300 * MS)?;
@@ -232,12 +243,7 @@ fn a_load_commits_only_if_the_followers_have_space_for_its_tables() {
         start_quiet(group, 0..NODES);
         group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
         let (leader, _) = group.shared.leader().ok_or("there is no leader")?;
-        let leave_less = || {
-            for machine in (0..NODES).filter(|at| *at != leader).map(|at| group.shared.world.machine(node(at))) {
-                machine.set_capacity(Some(machine.disk(|disk| disk.bytes_used()) + 290 * VALUE_BYTES as u64));
-            }
-        };
-        match load(group, 0..300, leave_less)? {
+        match load(group, 0..300, || leave_followers(group, leader, 290))? {
             Err(error @ Error::NoSpace { .. }) if text(&error).contains("the disk of node") => {}
             other => return Err(format!("a load that does not fit: {other:?}")),
         }
@@ -248,6 +254,29 @@ fn a_load_commits_only_if_the_followers_have_space_for_its_tables() {
         if read(group, 0..20)? > 0 { Err("values are damaged".to_owned()) } else { converge(group) }
     };
     for_each_seed(0..2, |seed| run_with(seed, scenario));
+}
+
+#[test]
+fn a_prepared_load_holds_the_space_of_the_followers_until_it_ends() {
+    let scenario = |group: &TestCluster, _: &mut Rng| {
+        start_quiet(group, 0..NODES);
+        group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
+        let (leader, _) = group.shared.leader().ok_or("there is no leader")?;
+        let [first, second, third] = [(); 3].map(|()| stage(group, 0..300));
+        group.run_for(2000 * MS)?;
+        leave_followers(group, leader, 590);
+        group.run_for(300 * MS)?;
+        let prepare = |load: Load| at_leader(group, async |_| load.prepare().await);
+        let first = prepare(first?)?.map_err(text)?;
+        if !matches!(prepare(second?)?, Err(Error::NoSpace { .. })) {
+            return Err("two loads have the same space".to_owned());
+        }
+        drop(first);
+        let third = prepare(third?)?.map_err(text)?;
+        at_leader(group, async |_| third.commit().await)?.map_err(text)?;
+        if read(group, 0..300)? > 0 { Err("values are damaged".to_owned()) } else { Ok(()) }
+    };
+    for_each_seed(0..1, |seed| run_with(seed, scenario));
 }
 
 #[test]

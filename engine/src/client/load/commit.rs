@@ -12,8 +12,9 @@ use corering_base::ids::{CommitTs, Lsn};
 use corering_format::staged_load::LoadId;
 use corering_lsm::table_set::Run;
 use corering_runtime::{Executor, off_core};
+use corering_wal::quota::Reservation;
 
-use super::held_keys::HeldKeyWait;
+use super::in_group::retry_in_group;
 use super::progress::LoadPhase;
 use super::tables::TableLoad;
 use crate::replication::space::quota_of_tables;
@@ -22,35 +23,57 @@ use crate::shard::bulk_load::{LoadStatus, Pause, PreparedLoad, check_intents};
 use crate::shard::jobs::join_all;
 use crate::watch::loaded::LoadedRuns;
 
+/// A load's run in each shard, before any manifest lists it.
+pub(super) struct Finished {
+    runs: Vec<Run>,
+    /// A follower can apply nothing else until it has written these runs too.
+    reservation: Option<Reservation>,
+}
+
 impl TableLoad {
-    pub(super) async fn run_commit(&mut self, executor: &dyn Executor) -> Result<CommitTs> {
+    /// Takes the steps of the commit that change nothing, and checks for held keys.
+    pub(super) async fn run_prepare(&mut self, executor: &dyn Executor) -> Result<()> {
+        let finished = self.finish(executor).await?;
+        retry_in_group(&self.client, executor, async || self.check_intents(&finished.runs)).await?;
+        self.finished = Some(finished);
+        Ok(())
+    }
+
+    /// Writes the runs, and reserves the followers' space for them.
+    async fn finish(&mut self, executor: &dyn Executor) -> Result<Finished> {
+        if let Some(finished) = self.finished.take() {
+            return Ok(finished);
+        }
         self.write_rest().await?;
+        self.renew_version();
+        let (version, staged) = (self.version, self.staged_id());
+        *self.counters.phase.lock() = LoadPhase::Merging;
+        self.counters.status.merged_bytes.store(0, Ordering::Relaxed);
+        let runs = self.on_all(async move |tasks, status| match staged {
+            Some(id) => tasks.finish_staged_load(status, id, version).await,
+            None => tasks.finish_load(status, version).await,
+        });
+        let runs = runs.await?;
+        let (proposer, bytes) = (self.client.shared.proposer.as_ref(), runs.iter().map(Run::bytes).sum());
+        let reserve = async || proposer.map(|it| it.quota.reserve_for_followers(quota_of_tables(bytes))).transpose();
+        Ok(Finished { reservation: retry_in_group(&self.client, executor, reserve).await?, runs })
+    }
+
+    pub(super) async fn run_commit(&mut self, executor: &dyn Executor) -> Result<CommitTs> {
         loop {
-            self.renew_version();
+            let Finished { runs, reservation } = self.finish(executor).await?;
             let (version, staged) = (self.version, self.staged_id());
-            *self.counters.phase.lock() = LoadPhase::Merging;
-            self.counters.status.merged_bytes.store(0, Ordering::Relaxed);
-            let runs = self.on_all(async move |tasks, status| match staged {
-                Some(id) => tasks.finish_staged_load(status, id, version).await,
-                None => tasks.finish_load(status, version).await,
-            });
-            let runs = runs.await?;
             *self.counters.phase.lock() = LoadPhase::Committing;
             // Keep this work out of the pause.
             let root = Arc::clone(self.client.root());
             off_core(executor, move || root.reserve_ahead_of(version)).await?;
             self.client.checkpoint().await?;
-            let mut wait = HeldKeyWait::default();
-            let (pause, log_ends) = loop {
-                let paused = self.pause(executor, &runs).await;
-                if !wait.retries(&paused, &self.client, executor).await {
-                    break paused?;
-                }
-            };
+            let pause = async || self.pause(executor, &runs).await;
+            let (pause, log_ends) = retry_in_group(&self.client, executor, pause).await?;
             if self.client.last_commit() < version {
-                let prepared = self.prepare(runs, log_ends).await?;
+                let prepared = self.list_as_pending(runs, log_ends).await?;
                 match staged {
-                    Some(id) => self.commit_logged(executor, pause, prepared, id).await?,
+                    Some(id) => self.commit_logged(executor, pause, prepared, id, reservation).await?,
                     None => self.commit_prepared(executor, pause, prepared).await?,
                 }
                 self.settle().await;
@@ -59,18 +82,21 @@ impl TableLoad {
         }
     }
 
+    fn check_intents(&self, runs: &[Run]) -> Result<()> {
+        check_intents(&self.client.shards()[0].view.intents.current(), runs)
+    }
+
     /// Holds all shards, unless a prepared transaction holds a loaded key. Returns the ends of their logs.
     async fn pause(&self, executor: &dyn Executor, runs: &[Run]) -> Result<(Pause<'_>, Vec<Lsn>)> {
-        let check = || check_intents(&self.client.shards()[0].view.intents.current(), runs);
         // A pause would delay the resolve.
-        check()?;
+        self.check_intents(runs)?;
         let pause = Pause::begin(self.client.shards(), executor).await?;
         let log_ends = self.on_all(async |tasks, _| tasks.drain_for_load().await).await?;
-        check().map(|()| (pause, log_ends))
+        self.check_intents(runs).map(|()| (pause, log_ends))
     }
 
     /// Lists each shard's run as pending in its manifest, or none of them.
-    async fn prepare(&self, runs: Vec<Run>, log_ends: Vec<Lsn>) -> Result<Vec<PreparedLoad>> {
+    async fn list_as_pending(&self, runs: Vec<Run>, log_ends: Vec<Lsn>) -> Result<Vec<PreparedLoad>> {
         // No keyspace is dropped while the shards are held.
         self.keyspaces.iter().try_for_each(|keyspace| self.client.check_keyspace(*keyspace))?;
         let (last, is_logged) = (self.client.last_commit(), self.staging.is_some());
@@ -121,12 +147,12 @@ impl TableLoad {
         pause: Pause<'_>,
         prepared: Vec<PreparedLoad>,
         id: LoadId,
+        reservation: Option<Reservation>,
     ) -> Result<()> {
         let (shared, version) = (&self.client.shared, self.version);
         pause.wait_for_marker_space(executor).await?;
-        // A follower can apply nothing else until it has written these runs too.
-        if let Some(proposer) = &shared.proposer {
-            proposer.quota.draw_for_followers(quota_of_tables(prepared.iter().map(|part| part.run.bytes()).sum()))?;
+        if let Some(reservation) = reservation {
+            reservation.draw();
         }
         // Until the watermarks advance, compactions must keep the versions that the load replaces.
         let _replaced = shared.snapshots.register(&*shared.clock);

@@ -5,7 +5,7 @@
 //! shard.
 
 mod commit;
-mod held_keys;
+mod in_group;
 mod order;
 mod progress;
 mod staging;
@@ -105,6 +105,8 @@ enum State {
     /// All entries so far, which fit in a batch.
     Small(Chunk),
     Tables(TableLoad),
+    /// The runs are written, and take no more entries.
+    Prepared(TableLoad),
     Failed(Error),
     /// The commit has taken over.
     Committing,
@@ -181,6 +183,19 @@ impl Load {
         LoadMonitor(Arc::clone(&self.counters))
     }
 
+    /// Does all of the commit that changes nothing, so that the rest fails neither for lack of space
+    /// nor on a key that is held now. A load over groups prepares all its parts first.
+    #[doc(hidden)]
+    pub async fn prepare(mut self) -> Result<Load> {
+        self.state = match std::mem::replace(&mut self.state, State::Failed(Error::Closed)) {
+            State::Small(chunk) => State::Small(in_group::prepare_batch(&self.client, chunk).await?),
+            State::Tables(tables) | State::Prepared(tables) => State::Prepared(tables.prepare().await?),
+            State::Failed(error) => return Err(error),
+            State::Committing => unreachable!("the commit consumes the load"),
+        };
+        Ok(self)
+    }
+
     /// Commits the load. The result is the commit number, which is the version of all loaded keys,
     /// or zero for an empty load. It is ready once the load is durable and visible.
     ///
@@ -197,9 +212,9 @@ impl Load {
                     batch.push(op);
                 }
                 drop(chunk);
-                held_keys::commit_batch(&self.client, batch)
+                in_group::commit_batch(&self.client, batch)
             }
-            State::Tables(tables) => tables.commit(),
+            State::Tables(tables) | State::Prepared(tables) => tables.commit(),
             State::Failed(error) => Pending::ready(Err(error)),
             State::Committing => unreachable!("the commit consumes the load"),
         };
@@ -251,6 +266,7 @@ impl Load {
                     || self.client.may_have_cache_limit(keyspace) && !self.client.cache_admits(keyspace, bytes)
             }
             State::Tables(tables) => tables.buffer(keyspace, key, value, expiry),
+            State::Prepared(_) => return Err(Error::invalid("the load is prepared, and takes no more entries")),
             State::Failed(_) | State::Committing => unreachable!("the load accepts entries"),
         };
         entries.store(number, Ordering::Relaxed);
@@ -266,7 +282,9 @@ impl Load {
             (State::Tables(tables), Ok(_)) => tables.write_full_chunks().await,
             (State::Tables(tables), Err(error)) => Err(tables.fail(error).await),
             (_, Err(error)) => Err(error),
-            (State::Failed(_) | State::Committing, Ok(_)) => unreachable!("the load accepted an entry"),
+            (State::Prepared(_) | State::Failed(_) | State::Committing, Ok(_)) => {
+                unreachable!("the load accepted an entry")
+            }
         };
         match written {
             Ok(tables) => self.state = State::Tables(tables),

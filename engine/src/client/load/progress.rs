@@ -24,7 +24,7 @@ pub enum LoadPhase {
 }
 
 /// The progress of a bulk load. Byte counts are those of keys and values, before compression.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct LoadProgress {
     /// What the load is doing.

@@ -34,7 +34,7 @@ pub(super) struct Staging {
     window_bytes: Vec<usize>,
 }
 
-fn durable() -> WriteOptions {
+pub(super) fn durable() -> WriteOptions {
     WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() }
 }
 

@@ -12,9 +12,11 @@ use corering_base::ids::{CommitTs, Expiry, Keyspace};
 use corering_base::pending::{Pending, pending};
 use corering_format::staged_load::LoadId;
 
+use super::commit::Finished;
 use super::progress::{Counters, LoadPhase};
 use super::staging::Staging;
 use crate::client::Client;
+use crate::shard::ShardHandle;
 use crate::shard::background::ShardTasks;
 use crate::shard::bulk_load::{Chunk, LoadStatus};
 use crate::shard::jobs::join_all;
@@ -37,6 +39,8 @@ pub(super) struct TableLoad {
     pub is_in_order: bool,
     /// Set if the load goes through the log.
     pub staging: Option<Staging>,
+    /// Set from the prepare to the commit.
+    pub finished: Option<Finished>,
     chunk_bytes: usize,
     /// For each shard, the chunk being filled and the one that was submitted last.
     filling: Vec<Chunk>,
@@ -59,6 +63,7 @@ impl TableLoad {
             last_keyspace: None,
             is_in_order: false,
             staging: None,
+            finished: None,
             chunk_bytes,
             filling,
             writing,
@@ -147,13 +152,25 @@ impl TableLoad {
         join_all(self.writing.drain(..).flatten()).await.map(drop)
     }
 
-    /// Starts the commit on a shard's thread, where it runs to its end whatever the caller does.
-    pub fn commit(mut self) -> Pending<CommitTs> {
+    /// Returns the shard on whose thread the rest of the load runs.
+    fn end_input(&mut self) -> Arc<ShardHandle> {
         *self.counters.phase.lock() = LoadPhase::Merging;
         // Sorting must not block a shard's thread.
         self.filling.iter_mut().for_each(Chunk::sort);
-        let first = Arc::clone(&self.client.shards()[0]);
-        first.jobs.run(async move |tasks| match self.run_commit(&*tasks.executor).await {
+        Arc::clone(&self.client.shards()[0])
+    }
+
+    /// An error discards the load.
+    pub fn prepare(mut self) -> Pending<TableLoad> {
+        self.end_input().jobs.run(async move |tasks| match self.run_prepare(&*tasks.executor).await {
+            Ok(()) => Ok(self),
+            Err(error) => Err(self.fail(error).await),
+        })
+    }
+
+    /// Starts the commit on a shard's thread, where it runs to its end whatever the caller does.
+    pub fn commit(mut self) -> Pending<CommitTs> {
+        self.end_input().jobs.run(async move |tasks| match self.run_commit(&*tasks.executor).await {
             Ok(version) => {
                 if let Some(staging) = self.staging.take() {
                     let _ = self.unstage(staging.id, Vec::new()).await;
