@@ -95,7 +95,9 @@ soak_topologies() {
 soak_failovers() {
     export NEXTEST_PROFILE=soak
     WALKS=20000 bash scripts/cargo.sh test corering-raft --lib random_walk
-    CORERING_TEST_FAILOVERS=1000 bash scripts/cargo.sh test corering --test all --test anchor -- cluster_exactly_once
+    bash scripts/build.sh
+    CORERING_TEST_SERVER=$target/release/corering CORERING_TEST_FAILOVERS=1000 \
+        bash scripts/cargo.sh test corering --test all --test anchor -- cluster_exactly_once
     bash scripts/cargo.sh test corering --test all --test anchor -- --ignored group_operations group_restore cluster_group_clients
 }
 

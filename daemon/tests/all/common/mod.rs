@@ -29,7 +29,7 @@ impl Drop for SetOnDrop<'_> {
 
 /// Runs the `corering` binary to completion.
 pub fn corering(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_corering")).args(args).output().unwrap()
+    Command::new(program()).args(args).output().unwrap()
 }
 
 /// Runs `work` in 24 concurrent clients on servers with small shard inboxes: once at durability
@@ -56,4 +56,9 @@ pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
         assert!(started.elapsed() < Duration::from_secs(30), "timed out after 30 s waiting until: {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
+}
+
+/// The daemon under test. Long runs name an optimised one.
+fn program() -> std::ffi::OsString {
+    std::env::var_os("CORERING_TEST_SERVER").unwrap_or_else(|| env!("CARGO_BIN_EXE_corering").into())
 }

@@ -86,7 +86,7 @@ impl Server {
         let _ = std::fs::remove_file(&port_file);
         let log = name.with_extension("log");
         let log_file = std::fs::OpenOptions::new().create(true).append(true).open(&log).unwrap();
-        let mut child = Command::new(env!("CARGO_BIN_EXE_corering"))
+        let mut child = Command::new(super::program())
             .arg("serve")
             .args(["--dir".as_ref(), dir.as_os_str()])
             .args(["--port", &port.to_string(), "--log-format", "text"])

@@ -120,7 +120,7 @@ struct Admin {
 
 impl Admin {
     fn try_run(&self, args: &[&str]) -> Output {
-        Command::new(env!("CARGO_BIN_EXE_corering"))
+        Command::new(super::program())
             .arg("cluster")
             .args(args)
             .args(["--socket".as_ref(), self.socket.as_os_str()])
