@@ -10,7 +10,7 @@ use corering_engine::raft::{LogId, LogIndex, Member, Members, RaftError, RaftGro
 use corering_groups::{UNRESPONSIVE_AFTER, Unready, superseded_voters};
 
 use super::node::Node;
-use super::node_info::{NodeInfo, is_drained};
+use super::node_info::NodeInfo;
 use super::protocol::Refusal;
 use super::tls::Fingerprint;
 use crate::status::{ClusterReport, NodeReport, NodeRole, TransferReport};
@@ -181,8 +181,6 @@ pub fn report(status: &RaftStatus, transfers: Vec<TransferReport>, behind: Vec<u
     });
     let mut nodes: Vec<NodeReport> = nodes.collect();
     nodes.sort_by_key(|node| node.number);
-    let drained = status.members.iter().filter(|member| is_drained(member));
-    let drained: String = drained.map(|member| format!("node {} is drained; ", member.node)).collect();
     let voters = || nodes.iter().filter(|node| node.role != NodeRole::Learner);
     let failed = voters().filter(|node| node.lag_entries.is_none() || behind.contains(&node.number)).count();
     let spare_voters = (voters().count().saturating_sub(1) / 2).saturating_sub(failed);
@@ -192,7 +190,7 @@ pub fn report(status: &RaftStatus, transfers: Vec<TransferReport>, behind: Vec<u
         last_index: last.0,
         commit_index: status.commit_index.0,
         nodes,
-        advice: drained + &advice(status, transfers.len(), failed, spare_voters),
+        advice: advice(status, transfers.len(), failed, spare_voters),
         spare_voters,
         unready: behind,
         transfers,

@@ -497,7 +497,7 @@ impl Cluster for Node {
             ..report
         };
         groups::status::add_groups(&mut report, &self.groups);
-        report.advice = self.missing_shares().unwrap_or(report.advice);
+        report.advice = groups::status::describe_drains(&self.groups) + &self.missing_shares().unwrap_or(report.advice);
         if self.is_removed() {
             report.advice = "this node was removed and is stopping, so this status is out of date".to_owned();
         }

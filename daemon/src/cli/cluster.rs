@@ -101,7 +101,10 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
                 Err(failure) if failure.message.ends_with(HOLDS_REPLICAS) => {
                     let drained = request_with_retry(matches, &json!({ "do": "drain", "node": node_name(matches) }))?;
                     exit::print(format_args!("{drained}\n"))?;
-                    remove()?
+                    remove().map_err(|mut failure| {
+                        failure.message += ". It stays drained until `corering cluster resume`";
+                        failure
+                    })?
                 }
                 removed => removed?,
             };

@@ -75,8 +75,12 @@ pub fn run(name: &str, matches: &ArgMatches) -> Result<(), Failure> {
 
 pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<(), Failure> {
     let groups = Vec::from_iter(recovery::recover(dir, names, options)?.iter().map(ToString::to_string)).join(", ");
+    let missing = if names.contains(&"all") { recovery::missing_slots(dir)? } else { Vec::new() };
+    let missing = String::from_iter(missing.iter().map(|slots| {
+        format!("It has no replica of the slots {slots}: keep a node that has one, or their keys are lost.\n")
+    }));
     exit::print(format_args!(
-        "This node is now the only voter of the groups {groups}. Writes that it had not received are lost.\n\
+        "This node is now the only voter of the groups {groups}. Writes that it had not received are lost.\n{missing}\
          Start it, run `corering cluster remove` for each lost node, and never start those again.\n"
     ))
 }

@@ -301,7 +301,9 @@ fn a_lost_quorum_is_reported_and_recovered_from_one_replica() {
 
     // The root group is recovered too. One other node has survived, and follows.
     (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
-    tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(0)]);
+    let recover_all = |node| tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(node)]);
+    std::fs::remove_dir_all(cluster.dir(2).join("groups/08192")).unwrap();
+    assert!(recover_all(2).contains("no replica of the slots 8192-16383") && !recover_all(0).contains("no replica"));
     (0..2).for_each(|node| cluster.start(node, &[]));
     until("the lost node is removed", || cluster.run(&["cluster", "remove", "2"]).is_ok());
     join(&mut cluster, 3, &[]);
@@ -350,6 +352,11 @@ fn replicas_and_root_votes_follow_zones_and_leave_a_node_that_has_lost_its_disk(
     });
     admin(&cluster, &["balance"]);
     expect(&mut Client::connect(cluster.port(2)), "DBSIZE => 50");
+    std::thread::scope(|scope| {
+        scope.spawn(|| admin(&cluster, &["drain", "1"]));
+        await_status(&cluster, "node 1 is still draining");
+    });
+    await_status(&cluster, "node 1 is drained");
     cluster.stop(2);
     tool(0, &["check"], &[&cluster.dir(2)]);
 }
@@ -410,4 +417,20 @@ fn a_group_does_not_split_while_a_half_would_exceed_its_share_of_a_limit() {
     expect(&mut client, "SET a 1 => OK\nSELECT 0 => OK\nLLEN b => 25\nCACHE.LIMIT 0 2mb allkeys-lru => OK");
     until("the group splits", || admin(&cluster, &["balance"]).contains("with 3 groups"));
     expect(&mut client, "LLEN b => 25");
+}
+
+#[test]
+fn a_removal_that_counts_on_a_dead_node_drains_nothing() {
+    let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
+    (1..3).for_each(|node| join(&mut cluster, node, &[]));
+    cluster.await_voters(3);
+    admin(&cluster, &["grow"]);
+    join(&mut cluster, 3, &[]);
+    admin(&cluster, &["balance"]);
+    cluster.nodes[3].take().unwrap().kill();
+    let follower = ((cluster.leader() + 1) % 3).to_string();
+    until("the refusal names the dead node", || {
+        text(&Client::connect(cluster.port(0)).call(&["CLUSTER", "REMOVE", &follower])).contains("while node 3 is")
+    });
+    assert!(cluster.run(&["cluster", "remove", &follower]).is_err() && !status(&cluster).contains("drain"));
 }

@@ -149,7 +149,7 @@ fn check_balanced(groups: &Groups, view: &View) -> Result<String, Refusal> {
         Some(problem) if groups.layout(view).active().count() >= groups.policy(view).replicas => {
             Err(Refusal::Wait(problem))
         }
-        Some(problem) => Ok(format!("{done} It has too few nodes: {problem}.")),
+        Some(problem) => Ok(format!("{done} It has too few nodes: {}{problem}.", status::describe_drains(groups))),
     }
 }
 
@@ -209,6 +209,12 @@ fn will_leave(drained: NodeId, voters: &[NodeId], active: &[NodeId], replicas: u
     other_voters >= replicas || active.iter().any(|node| !voters.contains(node))
 }
 
+pub(super) fn has_replicas_to_move(groups: &Groups, view: &View, drained: NodeId) -> bool {
+    let (active, replicas) = (Vec::from_iter(groups.layout(view).active()), groups.policy(view).replicas);
+    let mut held = view.groups.values().filter(|group| group.members.contains(drained));
+    held.any(|group| will_leave(drained, &group.members.voters, &active, replicas))
+}
+
 /// Drains a node in the root group, then waits until the others have taken over all that they can.
 pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let (groups, status) = (&node.groups, node.root_group.status());
@@ -223,10 +229,9 @@ pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let (view, number) = (await_leaders(groups)?, target.node);
     let (layout, count) = (groups.layout(&view), view.replica_count(number));
     let mut held = view.groups.values().filter(|group| group.members.contains(number));
-    let (active, replicas) = (Vec::from_iter(layout.active()), groups.policy(&view).replicas);
     let unfinished =
         |why| Refusal::Wait(format!("{why}; do not stop it. `corering cluster resume {number}` cancels the drain"));
-    if held.clone().any(|group| will_leave(number, &group.members.voters, &active, replicas)) {
+    if has_replicas_to_move(groups, &view, number) {
         let left = format!("node {number} has {count} replicas left");
         return Err(match groups.space_shortage(&view) {
             Some(shortage) => unfinished(format!("{shortage}; {left}")),
@@ -254,13 +259,17 @@ pub(crate) fn check_removal(node: &Node, member: &Member) -> Result<(), String> 
         node.root_group.last_heard().iter().any(|(id, silence)| *id == member.id && *silence < node.failover);
     if view.replica_count(leaving) > 0 && is_heard && node.groups.is_reporting(&view, leaving) {
         let layout = node.groups.layout(&view);
-        let others = layout.nodes.iter().filter(|(other, it)| **other != leaving && it.state != NodeState::Leaving);
+        let others = layout.active().filter(|other| *other != leaving).count();
+        let silent = layout.nodes.iter().find(|(other, it)| **other != leaving && it.state == NodeState::Silent);
         let voters = view.groups.values().map(|group| group.members.voters.len()).min().unwrap_or(0);
-        return Err(match others.count() < voters {
-            true => format!(
+        return Err(match (others < voters, silent) {
+            (true, Some((silent, _))) => format!(
+                "no node can take the replicas of node {leaving} while node {silent} is unresponsive or has a faulty disk"
+            ),
+            (true, None) => format!(
                 "no node can take the replicas of node {leaving}: add one first, or stop node {leaving} to remove it with its replicas"
             ),
-            false => format!("node {leaving} {HOLDS_REPLICAS}"),
+            (false, _) => format!("node {leaving} {HOLDS_REPLICAS}"),
         });
     }
     if !view.slot_map().is_complete() || view.groups.values().any(|group| group.members.voters.is_empty()) {

@@ -7,6 +7,7 @@ use corering_engine::layout::{GROUPS_DIR, NODE_FILE};
 use corering_engine::replication::{has_replica, make_sole_voter, stored_slots};
 use corering_engine::runtime::Host;
 use corering_engine::runtime::host::Machine;
+use corering_engine::slots::{SLOTS, SlotRange};
 use corering_engine::{Error, Options};
 use corering_exec::exit::Failure;
 use corering_groups::GroupId;
@@ -67,4 +68,17 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<Vec<G
         done.push(group);
     }
     Ok(done)
+}
+
+/// The slots of which the node has no replica.
+pub fn missing_slots(dir: &NodeDir) -> Result<Vec<SlotRange>, Error> {
+    let (mut missing, mut next) = (Vec::new(), 0);
+    for host in stored_replicas(dir)?.values() {
+        let Some(slots) = stored_slots(&host.fs())? else { continue };
+        missing.extend(SlotRange::new(next, slots.start()));
+        next = next.max(slots.end());
+    }
+    missing.extend(SlotRange::new(next, SLOTS));
+    missing.retain(|slots| !slots.is_empty());
+    Ok(missing)
 }

@@ -2,12 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use corering_engine::raft::RaftGroup as _;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
 use corering_groups::placement::Layout;
 use corering_groups::report::{Order, Policy};
 use corering_groups::{GroupHealth, GroupId, Groups, View};
 
+use super::commands::has_replicas_to_move;
+use crate::node_info::is_drained;
 use crate::status::ClusterReport;
 use crate::transfer::{TransferProgress, describe};
 
@@ -87,6 +90,18 @@ pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups) {
         }
     }
     report.are_writes_stopped |= is_group_stopped;
+}
+
+/// A phrase for each node that is being drained or is drained, to precede a sentence.
+pub(crate) fn describe_drains(groups: &Groups) -> String {
+    let describe = |node| {
+        let is_needed = |view: View| {
+            has_replicas_to_move(groups, &view, node) || view.groups.values().any(|group| group.leader == Some(node))
+        };
+        let is_unfinished = groups.is_grown() && is_needed(groups.view());
+        format!("node {node} is {}; ", if is_unfinished { "still draining, so do not stop it" } else { "drained" })
+    };
+    groups.root.raft.status().members.iter().filter(|member| is_drained(member)).map(|it| describe(it.node)).collect()
 }
 
 /// A sentence on the group that is closest to failure.
