@@ -202,3 +202,23 @@ def test_a_server_that_is_down_is_an_error_or_a_miss(server: Server, monkeypatch
                 cache.incr("k")
         with contextlib.suppress(corering.DisconnectedError):
             cache.database.close()
+
+
+@pytest.mark.parametrize("option", [{"encryption_key": bytes(range(32))}, {"read_only": True}, {"keep_log": "archive"}])
+def test_an_alias_does_not_lose_a_protection_of_its_directory(caches: Any, tmp_path: Path, option: dict[str, Any]) -> None:
+    with pytest.raises(ImproperlyConfigured, match=next(iter(option))):
+        CoreringCache(str(tmp_path / "cache"), {"OPTIONS": {"open": option}}).set("k", 1)
+    assert CoreringCache(str(tmp_path / "cache"), {}).add("k", 2) and caches["default"].get("k") == 2
+
+
+def test_each_alias_of_a_server_has_its_own_user(server: Server) -> None:
+    server.command("ACL", "SETUSER", "reader", "on", ">p", "%R~*", "+@read", "+calls", "+select")
+    admin, reader, wrong = (
+        CoreringCache(f"corering://{server.address}", {"OPTIONS": {"open": {"timeout": 60, **login}}})
+        for login in ({}, {"user": "reader", "password": "p"}, {"user": "reader", "password": "q"})
+    )
+    with admin.database, reader.database:
+        assert admin.add("k", 1) and reader.get("k") == 1
+        for refused in lambda: reader.set("k", 2), lambda: wrong.get("k"):
+            with pytest.raises(corering.DeniedError):
+                refused()

@@ -813,6 +813,8 @@ def restore(
     `until`, or to the end of the log. The result is an independent database: its versions and
     fencing tokens are greater than all of the original's.
     """
+    if until is not None and not hasattr(until, "tzinfo"):
+        raise TypeError(f"until is a datetime with a time zone, not {until!r}")
     if until is not None and until.tzinfo is None:
         raise ValueError("until has no time zone: give one, such as datetime.timezone.utc")
     until_ms = 0 if until is None else max(1, int(until.timestamp() * 1000))

@@ -58,11 +58,13 @@ _TTL_MAX = 100 * 365 * 86_400
 class _Directory:
     mutex: threading.Lock = field(default_factory=threading.Lock)
     db: Optional[Database] = None
+    #: The arguments that opened `db`.
+    options: dict[str, Any] = field(default_factory=dict)
 
 
 #: By process and path. Django creates a backend for each thread and gives them no common owner,
-#: but a directory can be opened only once.
-_directories: dict[tuple[int, str], _Directory] = {}
+#: but a directory can be opened only once. A URL has a connection for each set of arguments.
+_directories: dict[tuple[int, str, str], _Directory] = {}
 
 
 @dataclass
@@ -91,9 +93,16 @@ def _limit(options: Mapping[str, Any]) -> float:
     return math.inf if limit is None else limit
 
 
+def _check_same_options(path: str, wanted: Mapping[str, Any], opened: Mapping[str, Any]) -> None:
+    """Refuses an alias that would lose a protection, because another has opened its directory without it."""
+    for name in "encryption_key", "read_only", "keep_log":
+        if wanted.get(name) and wanted[name] != opened.get(name):
+            raise ImproperlyConfigured(f"another alias has opened {path} with a different {name}; give all its aliases the same 'open'")
+
+
 def _open_shared(path: str, options: dict[str, Any]) -> Database:
     pid, is_url = os.getpid(), _is_url(path)
-    directory = _directories.setdefault((pid, _resolved(path)), _Directory())
+    directory = _directories.setdefault((pid, _resolved(path), repr(sorted(options.items())) if is_url else ""), _Directory())
     with directory.mutex:
         if directory.db is None or directory.db.closed:
             try:
@@ -102,6 +111,8 @@ def _open_shared(path: str, options: dict[str, Any]) -> Database:
                 advice = "For several processes, set OPTIONS to {'open': {'shared': True}}, or LOCATION to a corering:// URL"
                 raise LockedError(f"{cause}. {advice}", cause.status) from None
             atexit.register(lambda: db.close() if os.getpid() == pid else None)
+            directory.options = options
+        _check_same_options(path, options, directory.options)
         return directory.db
 
 
@@ -120,6 +131,8 @@ class CoreringCache(BaseCache):  # type: ignore[misc]
         self._location, self._options = location, {**_DEFAULTS, **params.get("OPTIONS", {})}
         if unknown := sorted(self._options.keys() - _DEFAULTS.keys()):
             raise ImproperlyConfigured(f"CoreringCache has no option {unknown[0]!r}; it has {', '.join(_DEFAULTS)}")
+        if isinstance(location, (list, tuple)) and location:
+            raise ImproperlyConfigured("CoreringCache takes one LOCATION; name several nodes as corering://host1,host2")
         if bool(location) == (self._options["database"] is not None):
             raise ImproperlyConfigured("CoreringCache needs either a directory or URL as LOCATION or the option 'database'")
         self._durability = self._options["durability"]
