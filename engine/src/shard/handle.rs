@@ -344,6 +344,16 @@ impl ShardHandle {
         logged
     }
 
+    /// Syncs the log without waiting in the inbox. `None` if all of it is durable.
+    pub fn sync_if_needed(&self) -> Option<Pending<CommitTs>> {
+        self.with_core(|core| {
+            let end = core.log().marks().appended();
+            let (completer, synced) = (core.log().secured() < end).then(|| pending(None))?;
+            core.when_durable(SyncTarget::LogOrJournal, end, completer.into());
+            Some(synced)
+        })
+    }
+
     pub fn inbox_is_empty(&self) -> bool {
         self.inbox.is_empty()
     }

@@ -6,12 +6,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_base::ids::CommitTs;
 use corering_runtime::TaskClass;
 use futures_lite::future::or;
 
 use super::backlog::catch_up;
 use super::expiry::{delete_expired, scan_expiries};
-use crate::client::Local;
+use crate::client::{Client, Local};
 
 /// How long the feeds keep running without watches, so that a returning watcher can resume from
 /// memory.
@@ -19,6 +20,23 @@ const LINGER: Duration = Duration::from_secs(10);
 
 /// The longest sleep while a watched key has an expiry, because the wall clock may jump.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the last commit that may be reported. A leader's watches go on at the next leader, so they
+/// must not see a write below `sync` before a quorum has it.
+async fn await_committed(client: &Client) -> CommitTs {
+    if client.proposer().is_none() {
+        return CommitTs::MAX;
+    }
+    // Commit numbers are issued only while a shard is held, so the logs then have all commits up to this.
+    let (hub, last) = (client.hub(), client.hub().last());
+    let waits = client.shards().iter().filter(|_| hub.is_running()).filter_map(|shard| shard.sync_if_needed());
+    for wait in Vec::from_iter(waits) {
+        if wait.await.is_err() {
+            return hub.frontier();
+        }
+    }
+    last
+}
 
 pub async fn dispatch(local: Local) {
     let Local { client, executor, .. } = local;
@@ -28,7 +46,8 @@ pub async fn dispatch(local: Local) {
     // Expired keys are deleted a few hundred at a time.
     let is_deleting = Rc::new(Cell::new(false));
     loop {
-        let touched = hub.dispatch(client.shards().iter().map(|handle| &*handle.view));
+        let limit = await_committed(&client).await;
+        let touched = hub.dispatch(limit, client.shards().iter().map(|handle| &*handle.view));
         touched.iter().for_each(|queue| queue.signal());
         for backlog in hub.take_new_backlogs() {
             let task = catch_up(client.clone(), Rc::clone(&executor), Arc::clone(&hub), backlog);

@@ -176,6 +176,10 @@ impl WatchHub {
         self.wake.set();
     }
 
+    pub fn is_running(&self) -> bool {
+        self.state.lock().is_running
+    }
+
     /// Whether the feeds are running without any watch.
     pub fn is_idle(&self) -> bool {
         let state = self.state.lock();
@@ -249,8 +253,8 @@ impl WatchHub {
         self.state.lock().loads.push_back(load);
     }
 
-    /// Delivers the commits that all shards have published. Returns the queues to signal.
-    pub fn dispatch<'a>(&self, views: impl Iterator<Item = &'a ShardView>) -> Vec<Arc<WatchQueue>> {
+    /// Delivers the commits up to `limit` that all shards have published. Returns the queues to signal.
+    pub fn dispatch<'a>(&self, limit: CommitTs, views: impl Iterator<Item = &'a ShardView>) -> Vec<Arc<WatchQueue>> {
         let mut state = self.state.lock();
         let passed = if state.is_running { self.frontier() } else { self.timestamps.last() };
         state.loads.retain(|load| load.at > passed);
@@ -266,6 +270,7 @@ impl WatchHub {
             self.reset_after_overflow(&mut state, upto, &mut to_signal);
             return to_signal.into_values().collect();
         }
+        upto = upto.min(limit);
         let mut failure = None;
         for view in views {
             if !planted(Canary::DeliverEventsEarly) {
