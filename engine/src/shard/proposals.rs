@@ -23,6 +23,7 @@ use corering_format::proposal::{ProposalHeader, ProposalWriter};
 use corering_runtime::{Clock, Executor, LocalFuture};
 use corering_txn::timestamps::Timestamps;
 use corering_wal::quota::Quota;
+pub(crate) use corering_wal::quota::Reservation;
 use parking_lot::Mutex;
 
 use super::follower::{damage_in, is_table_damage};

@@ -12,7 +12,6 @@ use corering_base::ids::{CommitTs, Lsn};
 use corering_format::staged_load::LoadId;
 use corering_lsm::table_set::Run;
 use corering_runtime::{Executor, off_core};
-use corering_wal::quota::Reservation;
 
 use super::in_group::retry_in_group;
 use super::progress::LoadPhase;
@@ -21,6 +20,7 @@ use crate::replication::space::quota_of_tables;
 use crate::shard::background::ShardTasks;
 use crate::shard::bulk_load::{LoadStatus, Pause, PreparedLoad, check_intents};
 use crate::shard::jobs::join_all;
+use crate::shard::proposals::Reservation;
 use crate::watch::loaded::LoadedRuns;
 
 /// A load's run in each shard, before any manifest lists it.
