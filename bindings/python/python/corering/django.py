@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import inspect
 import math
 import os
 import pickle
@@ -14,7 +15,7 @@ import threading
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Optional
+from typing import Any, Callable, Optional
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
@@ -93,10 +94,16 @@ def _limit(options: Mapping[str, Any]) -> float:
     return math.inf if limit is None else limit
 
 
+def _key_digits(key: bytes) -> bytes:
+    return bytes(key).hex().encode() if len(key) == 32 else bytes(key).strip().lower()
+
+
 def _check_same_options(path: str, wanted: Mapping[str, Any], opened: Mapping[str, Any]) -> None:
     """Refuses an alias that would lose a protection, because another has opened its directory without it."""
-    for name in "encryption_key", "read_only", "keep_log":
-        if wanted.get(name) and wanted[name] != opened.get(name):
+    inspect.signature(open_database).bind(path, **wanted)
+    normalised: dict[str, Callable[[Any], object]] = {"encryption_key": _key_digits, "read_only": bool, "keep_log": os.path.realpath}
+    for name, normalise in normalised.items():
+        if wanted.get(name) and (not opened.get(name) or normalise(wanted[name]) != normalise(opened[name])):
             raise ImproperlyConfigured(f"another alias has opened {path} with a different {name}; give all its aliases the same 'open'")
 
 
@@ -112,7 +119,8 @@ def _open_shared(path: str, options: dict[str, Any]) -> Database:
                 raise LockedError(f"{cause}. {advice}", cause.status) from None
             atexit.register(lambda: db.close() if os.getpid() == pid else None)
             directory.options = options
-        _check_same_options(path, options, directory.options)
+        if not is_url and options != directory.options:
+            _check_same_options(path, options, directory.options)
         return directory.db
 
 
@@ -149,6 +157,8 @@ class CoreringCache(BaseCache):  # type: ignore[misc]
                 db = _open_shared(self._location, self._options["open"])
             else:
                 db = (import_string(source) if isinstance(source, str) else source)()
+                if self._options["open"].get("encryption_key") and not db._is_encrypted:
+                    raise ImproperlyConfigured("the option 'open' does not apply to a 'database'; open that with the encryption_key")
             self._opened = (os.getpid(), db)
         return self._opened[1]
 
