@@ -70,6 +70,12 @@ impl Groups {
         damaged.map(|replica| replica.group).collect()
     }
 
+    /// A node whose full disk makes a group refuse writes, among the data groups that this node leads.
+    pub fn refuses_writes_for(&self) -> Option<NodeId> {
+        let mut led = self.replicas().into_iter().filter(|it| !it.group.is_root() && it.leader().is_some());
+        led.find_map(|replica| replica.monitor.refuses_writes_for())
+    }
+
     /// The running nodes whose disks are faulty. Only the root group's leader knows of others than itself.
     pub fn nodes_with_faulty_disks(&self) -> Vec<NodeId> {
         let (status, faulty) = (self.root.raft.status(), self.root.raft.faulty_disks());

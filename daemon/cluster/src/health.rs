@@ -37,6 +37,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["makes_backups"] = node.makes_backups().into();
     message["unreachable"] = unreachable_nodes(node).iter().map(|number| number.0).collect();
     message["damaged_groups"] = node.groups.damaged_groups().iter().map(|group| group.0).collect();
+    message["refuses_for"] = node.groups.refuses_writes_for().map(|full| full.0).into();
     message["disk_fault"] = node.groups.root.disk_fault().into();
     let status = node.root_group.status();
     if status.leader == Some(status.id) {
@@ -86,6 +87,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     let damaged = serde_json::from_value::<Vec<u16>>(message["damaged_groups"].clone()).unwrap_or_default();
     peers.update_peer(from, |peer| peer.damaged_groups = damaged.into_iter().map(GroupId).collect());
     peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
+    peers.update_peer(from, |peer| peer.refuses_writes_for = message["refuses_for"].as_u64());
     peers.update_peer(from, |peer| peer.are_writes_stopped = message["writes_stopped"] == true);
     peers.update_peer(from, |peer| peer.makes_backups = message["makes_backups"] == true);
     peers.update_peer(from, |peer| peer.disk_fault = message["disk_fault"].as_str().map(str::to_owned));

@@ -430,8 +430,10 @@ impl Cluster for Node {
         let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::Unreachable);
         let (unready, mut behind) = (self.groups.root.unready(&status), Vec::new());
         let full = self.groups.root.monitor.refuses_writes_for().filter(|_| status.leader == Some(status.id));
-        let stopped = members::describe_stopped_writes(&status, &unready)
-            .or(full.map(|node| format!("writes other than deletes are refused: the disk of node {node} is full")));
+        let describe_full =
+            |node: u64| format!("writes other than deletes are refused: the disk of node {node} is full");
+        let stopped =
+            members::describe_stopped_writes(&status, &unready).or(full.map(|node| describe_full(node.0.into())));
         let faulty = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::FaultyDisk);
         let faulty_disks = Vec::from_iter(faulty.map(|(node, _)| node.0));
         for member in status.members.clone() {
@@ -497,6 +499,17 @@ impl Cluster for Node {
             ..report
         };
         groups::status::add_groups(&mut report, &self.groups);
+        let reached = self
+            .peers
+            .others()
+            .into_iter()
+            .filter(|(node, _)| node.is_some_and(|it| !report.unreachable.contains(&it.0)));
+        let mut full = reached.filter_map(|(_, info)| self.peers.peer(&info.key).refuses_writes_for);
+        if let Some(full) = self.groups.refuses_writes_for().map(|node| node.0.into()).or_else(|| full.next())
+            && !std::mem::replace(&mut report.are_writes_stopped, true)
+        {
+            report.advice = format!("in some groups, {}; {}", describe_full(full), report.advice);
+        }
         report.advice = groups::status::describe_drains(&self.groups) + &self.missing_shares().unwrap_or(report.advice);
         if self.is_removed() {
             report.advice = "this node was removed and is stopping, so this status is out of date".to_owned();

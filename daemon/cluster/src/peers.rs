@@ -66,6 +66,8 @@ pub struct PeerState {
     pub makes_backups: bool,
     /// The cause, if its disk is faulty.
     pub disk_fault: Option<String>,
+    /// The node whose full disk makes one of the peer's data groups refuse writes.
+    pub refuses_writes_for: Option<u64>,
     pub damaged_groups: Vec<GroupId>,
     /// Identifies the peer's process. Older releases report none.
     pub run: Option<u64>,

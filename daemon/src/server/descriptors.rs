@@ -6,6 +6,8 @@ use std::os::fd::AsRawFd as _;
 
 use corering_engine::runtime::host::{DESCRIPTORS_AMPLE, descriptors_for_mappings};
 
+use crate::connection::shared::Shared;
+
 /// File descriptors besides those of clients: logs, tables, io_uring instances and listeners.
 const OWN_DESCRIPTORS: u64 = 512;
 const SPARE_DESCRIPTORS_MIN: u64 = 128;
@@ -19,6 +21,34 @@ pub fn admit_client(clients: usize) -> bool {
         Ok(lowest) => leaves_spare(lowest.as_raw_fd().unsigned_abs().into(), clients as u64, limit),
         Err(error) => error != rustix::io::Errno::MFILE,
     }
+}
+
+/// The descriptors that are open besides those of clients, and the limit for all.
+fn own_use(shared: &Shared) -> Option<(u64, u64)> {
+    let own = std::fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(shared.registry.count());
+    Some((own as u64, rlimit::Resource::NOFILE.get_soft().ok()?))
+}
+
+/// Restores the reserve of [`admit_client`] after the node's own use has grown. The longest idle clients go first.
+pub fn disconnect_excess_clients(shared: &Shared) {
+    let Some((own, limit)) = own_use(shared) else { return };
+    let mut clients = shared.registry.all();
+    let excess = (1..=clients.len() as u64).filter(|count| !leaves_spare(own + count, *count, limit)).count();
+    if excess > 0 {
+        tracing::warn!(
+            "disconnecting {excess} clients, because replicas need their open files; raise the limit (ulimit -n, LimitNOFILE=)"
+        );
+        clients.sort_by_cached_key(|client| client.active_ms());
+        for client in &clients[..excess] {
+            shared.stats.count_disconnect("maxclients");
+            shared.registry.kill(client);
+        }
+    }
+}
+
+/// Whether one more replica would leave as many descriptors to spare, and as many again for clients.
+pub fn suffice_for_split(shared: &Shared, replicas: usize) -> bool {
+    own_use(shared).is_none_or(|(own, limit)| own + 3 * own / replicas.max(2) as u64 <= limit)
 }
 
 /// The server's own use may grow by half, but clients get at least half of what it leaves now.

@@ -387,6 +387,7 @@ fn groups_on_a_full_disk_refuse_writes_and_splits_and_then_recover() {
     }
     assert!(stored > 400 && metric(&cluster, "refuses_writes") > 0.0, "{stored}");
     await_status(&cluster, "the disk of node 0 is full");
+    until("the status fails", || set_random(&mut client, stored - 1).is_error() && cluster.run(&["cluster"]).is_err());
     assert!(cluster.run(&["cluster", "split", "0"]).unwrap_err().contains("node 0 has too little free space"));
     cluster.nodes[0].take().unwrap().kill();
     cluster.start(0, &["--groups-per-node", "4"]);
@@ -433,4 +434,24 @@ fn a_removal_that_counts_on_a_dead_node_drains_nothing() {
         text(&Client::connect(cluster.port(0)).call(&["CLUSTER", "REMOVE", &follower])).contains("while node 3 is")
     });
     assert!(cluster.run(&["cluster", "remove", &follower]).is_err() && !status(&cluster).contains("drain"));
+}
+
+#[test]
+fn growth_takes_open_files_from_idle_clients_and_ends_before_the_last() {
+    let cluster = first_node(&["--groups-per-node", "4"], &[], |_| ());
+    let pid = cluster.nodes[0].as_ref().unwrap().pid().cast_signed();
+    cluster.await_voters(1);
+    let limit = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count() as u64 * 5 / 2;
+    rlimit::prlimit(pid, rlimit::Resource::NOFILE, Some((limit, limit)), None).unwrap();
+    let mut clients = Vec::from_iter((0..limit).map_while(|_| {
+        let mut client = Client::connect(cluster.port(0));
+        client.try_call(&["PING"]).is_ok_and(|reply| !reply.is_error()).then_some(client)
+    }));
+    clients.truncate(clients.len() - 4);
+    until("the cluster grows", || cluster.run(&["cluster", "grow"]).is_ok());
+    let log = || cluster.nodes[0].as_ref().unwrap().log_text();
+    until("a split is refused", || log().contains("needs a higher limit of open files"));
+    assert!(clients.iter_mut().any(|client| client.try_call(&["PING"]).is_err()));
+    drop(clients);
+    until("it serves", || Client::connect(cluster.port(0)).try_call(&["SET", "a", "1"]).is_ok_and(|it| !it.is_error()));
 }

@@ -41,6 +41,8 @@ pub trait GroupService: Send + Sync {
     fn on_notice(&self, bytes: &[u8]);
     fn describe(&self, leader: &Leader, request: String) -> Pending<String>;
     fn check_split(&self, leader: &Leader) -> SplitCheck;
+    /// A replica is about to open its files.
+    fn free_descriptors(&self);
 }
 
 pub(crate) fn config(peers: &PeerDirectory, raft: RaftOptions, options: &Options, machine_bytes: u64) -> Config {
@@ -97,6 +99,7 @@ impl NodeEnvironment {
 
 impl Environment for NodeEnvironment {
     fn host(&self, group: GroupId) -> Result<Arc<dyn Host>> {
+        self.started.get().inspect(|(_, service)| service.free_descriptors());
         let machine = Machine::new(&self.root.root().join(group.dir()), false)?;
         let host: Arc<dyn Host> = Arc::new(machine.with_shard_pool(Arc::clone(&self.shard_pool)));
         Ok(self.root.cipher().map(|cipher| cipher.attach_to_host(&host)).unwrap_or(host))

@@ -23,6 +23,7 @@ use crate::command::spanning::blocking::Polls;
 use crate::command::spanning::participant::Commands;
 use crate::command::spanning::{library, receivers};
 use crate::connection::shared::Shared;
+use crate::server::descriptors;
 
 /// A deposed leader's engine fails shortly before the loss of leadership is reported.
 const STEP_DOWN_NOTICE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,7 +74,16 @@ impl GroupService for DataGroups {
         group_info::describe(self.serving.lock().get(&leader.group).cloned(), request)
     }
 
+    fn free_descriptors(&self) {
+        descriptors::disconnect_excess_clients(&self.threads.shared);
+    }
+
     fn check_split(&self, leader: &Leader) -> SplitCheck {
+        let replicas = self.threads.node.groups.replicas().len();
+        if !descriptors::suffice_for_split(&self.threads.shared, replicas) {
+            let advice = "its leader needs a higher limit of open files (ulimit -n, LimitNOFILE=)";
+            return SplitCheck::Refused(format!("group {} cannot split: {advice}", leader.group));
+        }
         split_check::check(&leader.client, self.measurements.lock().entry(leader.group).or_default())
     }
 
