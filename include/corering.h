@@ -3435,6 +3435,7 @@ corering_status corering_close(struct corering_db *db);
 
 /**
  * Makes all previously acknowledged writes durable, whatever their durability level.
+ * Over a connection, it fails once with OUTCOME_UNKNOWN if a failover may have lost some.
  *
  * Owns: nothing.
  * Writes: nothing.

@@ -19,6 +19,8 @@ pub const NO_REPLY: u64 = 0;
 /// The id of a reply that no request has asked for: the addresses of the nodes, as in the reply to `CALLS`,
 /// after they have changed. A client of an earlier release ignores it.
 pub const NODES_NOTICE: u64 = u64::MAX - 1;
+/// The same for the server's failure domain, and whether the connection has unsynced writes there.
+pub const UNSYNCED_NOTICE: u64 = u64::MAX - 2;
 /// A wait without a limit.
 pub const FOREVER: u64 = u64::MAX;
 /// A page of a cursor, watch or load ends once it has this size.

@@ -96,7 +96,7 @@ pub struct Root {
     /// Its readers never wait for the disk.
     record: Mutex<Superblock>,
     origin: Mutex<EpochOrigin>,
-    boot: u64,
+    pub(crate) boot: u64,
     /// The longest unsynced lease that is durably recorded for this boot. Read without the lock.
     promised_ms: AtomicU64,
     /// [`Superblock::needs_0_2`], likewise.

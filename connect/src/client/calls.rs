@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::link::Link;
 use super::random;
+use super::unsynced::Unsynced;
 use crate::engine::wire::Wire;
 use crate::protocol::{Effect, FOREVER, Header, Request};
 use crate::{Error, Result};
@@ -21,6 +22,7 @@ pub struct Entry {
     pub effect: Effect,
     pub changed_object: Option<u64>,
     pub names_keyspace: bool,
+    pub is_sync: bool,
     pub is_pipelined: bool,
     pub started: Instant,
     /// The end of the wait that the call asks for. `None`: no limit.
@@ -67,6 +69,7 @@ pub struct Calls {
     pub callbacks: BTreeMap<u64, Callback>,
     /// Callbacks to run once the lock is released.
     pub ready: Vec<(Callback, Result<Vec<u8>>)>,
+    pub unsynced: Unsynced,
     idle_lanes: Vec<u64>,
 }
 
@@ -89,7 +92,9 @@ impl Calls {
         if entry.lane != 0 {
             self.idle_lanes.push(entry.lane);
         }
-        self.deliver(id, result.map(<[u8]>::to_vec));
+        let has_other_syncs = || self.open.values().any(|other| other.is_sync);
+        let lost = if entry.is_sync && result.is_ok() { self.unsynced.sync_error(has_other_syncs) } else { None };
+        self.deliver(id, lost.map_or(result, Err).map(<[u8]>::to_vec));
         Some(entry.started)
     }
 

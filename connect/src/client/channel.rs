@@ -27,7 +27,7 @@ use crate::engine::runtime::host::SystemClock;
 use crate::engine::slots::SLOTS;
 use crate::engine::wire::Wire;
 use crate::groups::is_unavailable;
-use crate::protocol::{Effect, Header, NODES_NOTICE, ReplyFrame, Request, Welcome};
+use crate::protocol::{Effect, Header, NODES_NOTICE, ReplyFrame, Request, UNSYNCED_NOTICE, Welcome};
 use crate::signals::without_signals;
 use crate::status::corering_status::*;
 use crate::{Error, Result};
@@ -249,6 +249,7 @@ impl Channel {
             effect,
             changed_object,
             names_keyspace: matches!(request, Request::Keyspace { .. }),
+            is_sync: matches!(request, Request::Sync),
             is_pipelined,
             started: now,
             wait_until,
@@ -483,6 +484,10 @@ impl Channel {
         while let Some(ReplyFrame { id, wall_ms, result }) = ReplyFrame::take(&mut rest)? {
             if let (NODES_NOTICE, Ok(nodes), Target::Servers { .. }) = (id, &result, &self.dialer.target) {
                 link.liveness = self.dialer.add_nodes(&String::from_utf8_lossy(nodes));
+                continue;
+            }
+            if let (UNSYNCED_NOTICE, Ok(notice)) = (id, &result) {
+                state.calls.unsynced.on_notice(Wire::from_wire(notice).ok_or_else(Error::malformed)?);
                 continue;
             }
             self.replies.fetch_add(1, Relaxed);

@@ -16,6 +16,7 @@ mod prepared;
 mod reads;
 mod resolve;
 mod transaction;
+mod unsynced;
 mod watch;
 mod writes;
 

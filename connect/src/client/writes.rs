@@ -108,7 +108,10 @@ impl Connection {
         for child in self.channel.children() {
             child.each(&mut |channel| earlier.extend(channel.has_writes().then(|| channel.call(&Request::Sync))));
         }
-        let started = earlier.into_iter().try_for_each(Call::<()>::wait);
+        let results = Vec::from_iter(earlier.into_iter().map(Call::<()>::wait));
+        // A possible loss is reported only once, so no other error may hide it.
+        let errors = results.into_iter().filter_map(Result::err);
+        let started = errors.max_by_key(crate::Error::may_have_committed).map_or(Ok(()), Err);
         self.channel
             .track(&Request::Sync, started.and_then(|()| self.channel.start(&Request::Sync, Duration::ZERO, false)))
     }

@@ -74,7 +74,7 @@ impl Group {
             Query::AwaitSessionEnd { id } => {
                 self.leader.check_guest(id);
                 let ended = async {
-                    while client.is_session_stored(id)? {
+                    while client.knows_session(id) {
                         executor.sleep(END_POLL).await;
                     }
                     encoded(())

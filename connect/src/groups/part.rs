@@ -83,7 +83,12 @@ impl Part {
         match step {
             Step::Pin => encoded(drop(tx.pin(None))),
             Step::TakeSnapshot { token, is_exact } => {
-                encoded(tx.pin(Some(group.leader.take_snapshot(token, is_exact)?)).version())
+                let version = tx.pin(Some(group.leader.take_snapshot(token, is_exact)?)).version();
+                if is_exact {
+                    // A watch from this version goes on at the next leader.
+                    group.client().sync().await?;
+                }
+                encoded(version)
             }
             Step::Validate => encoded(tx.validate_reads().await?),
             Step::Get { keyspace, keys } => {

@@ -65,6 +65,10 @@ impl Session {
             Request::OwnerOf { keyspace, key } => encoded(client.ephemeral_owner(keyspace, key).await?),
             Request::Snapshot { .. } => {
                 let snapshot = self.cancellable(header, client.snapshot_async()).await??;
+                if self.host.is_replicated() && self.host.kind() == super::HostKind::Server {
+                    // A watch from its version goes on at the next leader, which must have all that it shows.
+                    self.cancellable(header, client.sync()).await??;
+                }
                 encoded(vec![GroupVersion { slots: None, version: Some(self.insert(header.id, snapshot)?.version()) }])
             }
             Request::Cursor { source, options } => {

@@ -17,11 +17,13 @@ mod reads;
 mod resume;
 pub(crate) mod session;
 pub(crate) mod transactions;
+mod unsynced;
 mod writes;
 
 use std::collections::HashMap;
 use std::io;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -42,6 +44,7 @@ use crate::{Error, Result};
 /// A client with calls in flight pings every second.
 const SILENT_SECONDS_MAX: u32 = 10;
 const STOP_MS_MAX: u32 = 500;
+const STOP_SYNC_MAX: Duration = Duration::from_secs(2);
 const HELLO_BYTES_MAX: usize = 1024 + NAMED_KEYSPACES_MAX * (KEYSPACE_NAME_MAX + 8);
 const BUFFER_BYTES: usize = 256 << 10;
 const CALLS_PER_YIELD: usize = 128;
@@ -121,7 +124,20 @@ pub trait Host {
         None
     }
 
+    /// A number that changes whenever unsynced writes may have been lost. `None` if no client survives that.
+    fn failure_domain(&self) -> Option<u64> {
+        None
+    }
+
+    /// Whether writes are committed soon at any level, so that a sync costs little.
+    fn is_replicated(&self) -> bool {
+        false
+    }
+
     fn on_call(&self) {}
+
+    /// A call is answered with this error.
+    fn on_error(&self, _error: &Error) {}
 
     fn admit_object(&self) -> ObjectAdmission {
         ObjectAdmission::Free
@@ -131,9 +147,18 @@ pub trait Host {
     fn on_engine_failure(&self, _error: &crate::engine::Error) {}
 }
 
-/// The connections of an engine by client, with their generation and the event that ends them.
+/// What other threads share with a connection.
 #[derive(Default)]
-pub struct Clients(Mutex<HashMap<u128, (u64, Arc<Event>)>>);
+pub(crate) struct Signals {
+    hang_up: Event,
+    stopping: Event,
+    /// It is open, and has used a level below `sync`.
+    writes_below_sync: AtomicBool,
+}
+
+/// The connections of an engine by client, with their generation.
+#[derive(Default)]
+pub struct Clients(Mutex<HashMap<u128, (u64, Arc<Signals>)>>);
 
 struct Registration<'a>(&'a Clients, u128);
 
@@ -144,6 +169,13 @@ impl Drop for Registration<'_> {
 }
 
 impl Clients {
+    /// Wakes the connections of a host that is stopping. Returns whether none has writes left to sync.
+    pub fn poll_stopped(&self) -> bool {
+        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.values().for_each(|(_, signals)| signals.stopping.set());
+        all.values().all(|(_, signals)| !signals.writes_below_sync.load(Relaxed))
+    }
+
     /// Ends the client's earlier connection and waits for its calls. `None` if it has a later one.
     async fn register(&self, hello: &Hello, session: &Session) -> Option<Registration<'_>> {
         loop {
@@ -151,9 +183,9 @@ impl Clients {
                 let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
                 match all.get(&hello.client) {
                     Some((generation, _)) if *generation >= hello.generation => return None,
-                    Some((_, hang_up)) => hang_up.set(),
+                    Some((_, signals)) => signals.hang_up.set(),
                     None => {
-                        all.insert(hello.client, (hello.generation, Arc::clone(&session.hang_up)));
+                        all.insert(hello.client, (hello.generation, Arc::clone(&session.signals)));
                         return Some(Registration(self, hello.client));
                     }
                 }
@@ -191,12 +223,16 @@ pub fn serve<'a>(
                 request_bytes_max: session.host.request_bytes_max().min(FRAME_BYTES_MAX),
             };
             session.reply(1, Ok(welcome.to_wire()));
-            // What the first two reply is sent in the same poll.
-            let replies = or(receive_calls(&session, welcome.request_bytes_max), announce_nodes(&session));
+            // What these reply is sent in the same poll.
+            let replies = or(
+                receive_calls(&session, welcome.request_bytes_max),
+                or(announce_nodes(&session), sync_often(&session)),
+            );
             or(replies, send_replies(&session)).await
         };
         or(supervise(&session), async { _ = run.await }).await;
         close();
+        session.signals.writes_below_sync.store(false, Relaxed);
         session.drain().await;
         drop(registration);
     })
@@ -206,10 +242,20 @@ pub fn serve<'a>(
 async fn supervise(session: &Session) {
     let stopped = async {
         while session.host.is_serving() && !session.host.is_stopping() {
-            or(session.host.changed(), session.executor.sleep(Duration::from_secs(1))).await;
+            let changed = or(session.host.changed(), session.signals.stopping.wait());
+            or(changed, session.executor.sleep(Duration::from_secs(1))).await;
         }
+        let mut can_sync = true;
         for _ in 0..STOP_MS_MAX {
-            let is_over = session.is_settled() || !session.host.is_serving();
+            let timed_out = async {
+                session.executor.sleep(STOP_SYNC_MAX).await;
+                false
+            };
+            can_sync = can_sync
+                && session.host.is_serving()
+                && or(async { session.sync_writes().await.is_ok() }, timed_out).await;
+            let is_synced = !can_sync || !session.has_unsynced_writes();
+            let is_over = session.is_settled() && is_synced || !session.host.is_serving();
             // The last reply needs a moment to reach the socket.
             session.executor.sleep(Duration::from_millis(1)).await;
             if is_over {
@@ -224,7 +270,7 @@ async fn supervise(session: &Session) {
             session.silent_seconds.update(|seconds| if session.has_waits() { seconds + 1 } else { 0 });
         }
     };
-    or(session.hang_up.wait(), or(stopped, silent)).await;
+    or(session.signals.hang_up.wait(), or(stopped, silent)).await;
 }
 
 async fn receive(session: &Session, mut input: Vec<u8>) -> Option<Vec<u8>> {
@@ -280,6 +326,16 @@ async fn announce_nodes(session: &Session) -> Option<()> {
             session.reply(NODES_NOTICE, Ok(nodes.into_bytes()));
         }
     }
+}
+
+/// Leaves only the writes of the last moment in doubt after a failover.
+async fn sync_often(session: &Session) -> Option<()> {
+    while session.host.is_replicated() {
+        session.executor.sleep(Duration::from_secs(1)).await;
+        // The client's own sync reports an error.
+        let _ = session.sync_writes().await;
+    }
+    future::pending().await
 }
 
 async fn send_replies(session: &Session) -> Option<()> {

@@ -5,12 +5,14 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_lite::future::{or, poll_fn};
 
-use super::{Host, HostKind, ObjectAdmission};
+use super::unsynced::Unsynced;
+use super::{Host, HostKind, ObjectAdmission, Signals};
 use crate::engine::event::Event;
 use crate::engine::receipts::{BatchId, Outcome, RequestId};
 use crate::engine::runtime::{Executor, TaskClass};
@@ -77,7 +79,8 @@ pub struct Session {
     pub durability: Cell<Option<Durability>>,
     /// The names that the client expects behind these numbers.
     pub unconfirmed_keyspaces: RefCell<HashMap<Keyspace, Vec<u8>>>,
-    pub hang_up: Arc<Event>,
+    pub(super) signals: Arc<Signals>,
+    pub(super) unsynced: Unsynced,
     pub silent_seconds: Cell<u32>,
     pub output: RefCell<Vec<u8>>,
     pub output_taken: Event,
@@ -112,7 +115,8 @@ impl Session {
             executor,
             durability: Cell::default(),
             unconfirmed_keyspaces: RefCell::default(),
-            hang_up: Arc::default(),
+            signals: Arc::default(),
+            unsynced: Unsynced::default(),
             silent_seconds: Cell::default(),
             output: RefCell::default(),
             output_taken: Event::default(),
@@ -128,7 +132,11 @@ impl Session {
 
     /// Fills in the default, so the result is never `None`.
     pub fn level(&self, level: Option<Durability>) -> Option<Durability> {
-        level.or(self.durability.get()).or_else(|| Some(self.host.default_durability()))
+        let level = level.or(self.durability.get()).unwrap_or_else(|| self.host.default_durability());
+        if level != Durability::Sync {
+            self.signals.writes_below_sync.store(true, Relaxed);
+        }
+        Some(level)
     }
 
     pub async fn confirm_leadership(&self) -> Option<()> {
@@ -165,7 +173,7 @@ impl Session {
         }
         let (session, frame) = (Rc::clone(self), frame.to_vec());
         let mut call = Box::pin(async move {
-            let result = session.execute(header, &frame).await;
+            let result = session.execute_noting_writes(header, &frame).await;
             session.finish(header.id, result);
         });
         if call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
@@ -185,7 +193,15 @@ impl Session {
     async fn earlier_result(&self, header: Header, request: &[u8]) -> Option<Encoded> {
         let age_ms = header.repeat_age_ms.filter(|_| header.lane != 0)?;
         let since_ms = self.client.clock().wall_ms().saturating_sub(age_ms);
-        match Box::pin(self.client.outcomes(header.receipt().batch, 1, since_ms)).await.as_deref() {
+        let outcomes = async {
+            let outcomes = self.client.outcomes(header.receipt().batch, 1, since_ms).await?;
+            // The notice that it is unsynced may have been lost with its reply.
+            if matches!(outcomes[..], [Outcome::Applied(_)]) && self.host.failure_domain().is_some() {
+                self.client.sync().await?;
+            }
+            Ok::<_, engine::Error>(outcomes)
+        };
+        match Box::pin(outcomes).await.as_deref() {
             Ok([Outcome::NotApplied]) => None,
             Ok([Outcome::Applied(stored)]) => {
                 let result = super::writes::replay(request, stored);
@@ -208,7 +224,7 @@ impl Session {
             _ => false,
         };
         if is_lost {
-            self.hang_up.set();
+            self.signals.hang_up.set();
         }
         is_lost
     }
@@ -218,9 +234,9 @@ impl Session {
             Err(error) if self.hangs_up_for(&error) => {}
             _ if id == NO_REPLY => {}
             // The client does not read its replies.
-            _ if self.output.borrow().len() > FRAME_BYTES_MAX => self.hang_up.set(),
+            _ if self.output.borrow().len() > FRAME_BYTES_MAX => self.signals.hang_up.set(),
             Ok(bytes) if bytes.len() > RESULT_BYTES_MAX => self.reply(id, Err(too_large(bytes.len()))),
-            result => self.reply(id, result),
+            result => self.reply(id, result.inspect_err(|error| self.host.on_error(error))),
         }
     }
 

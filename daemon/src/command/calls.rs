@@ -16,7 +16,9 @@ use corering_acl::{
 use corering_connect::groups::Group;
 use corering_connect::protocol::{CLUSTER_ID, DATABASE_ID, RECOVERED, RUN_ID, START, VERSION};
 use corering_connect::server::{self, Access, Host, HostKind, Need};
-use corering_connect::status::corering_status::CORERING_ERROR_DENIED;
+use corering_connect::status::corering_status::{
+    CORERING_ERROR_CACHE_FULL, CORERING_ERROR_DENIED, CORERING_ERROR_NO_SPACE,
+};
 use corering_engine::replication::ReadLevel;
 use corering_engine::runtime::{LocalFuture, TaskClass};
 use corering_engine::{Client, Durability};
@@ -274,6 +276,16 @@ impl Host for Caller {
         cluster.groups().slot_map().ranges().iter().map(|slots| slots.start()).collect()
     }
 
+    /// A single server loses nothing with its process, and a group nothing while it keeps its leader.
+    fn failure_domain(&self) -> Option<u64> {
+        let client = self.shared.engine.client();
+        Some(if self.is_replicated() { client.epoch_origin().start.0 } else { client.boot() })
+    }
+
+    fn is_replicated(&self) -> bool {
+        self.shared.cluster.is_some()
+    }
+
     fn changed_nodes(&self) -> Option<String> {
         let nodes = node_addresses(&self.shared);
         (self.nodes.replace(nodes.clone()) != nodes).then_some(nodes)
@@ -281,6 +293,17 @@ impl Host for Caller {
 
     fn on_call(&self) {
         self.shared.stats.shard(self.thread.shard).inspect(|stats| stats.commands.add(1));
+    }
+
+    fn on_error(&self, error: &corering_connect::Error) {
+        self.shared.stats.shard(self.thread.shard).inspect(|stats| stats.errors.add(1));
+        let name = error.status.name().to_bytes().to_ascii_uppercase();
+        self.shared.stats.count_error(match error.status {
+            CORERING_ERROR_NO_SPACE => b"MISCONF",
+            CORERING_ERROR_CACHE_FULL => b"OOM",
+            CORERING_ERROR_DENIED => b"NOPERM",
+            _ => &name,
+        });
     }
 
     fn on_engine_failure(&self, error: &corering_engine::Error) {

@@ -367,3 +367,40 @@ fn a_handle_names_another_cluster_at_its_addresses() {
         assert_eq!(db.get(MAIN, b"key").unwrap_err().status, CORERING_ERROR_WRONG_STATE);
     }
 }
+
+#[test]
+fn neither_a_sync_nor_a_watch_vouches_for_a_write_that_only_the_leader_had() {
+    let mut cluster = Cluster::new(&["--durability", "none", "--failover", "3000"]);
+    let db = connect(&cluster, "", ReadLevel::Strong);
+    let put = || db.put(MAIN, b"a", b"1", Default::default()).wait().unwrap();
+    put();
+    cluster.move_leader_to((cluster.leader() + 1) % 3);
+    db.sync().wait().unwrap();
+
+    let leader = cluster.leader();
+    let mut dying = cluster.nodes[leader].take().unwrap();
+    let watch = db.watch_selection(MAIN, WatchKeys::Prefix(Vec::new()).into(), Default::default()).unwrap();
+    assert_eq!(put(), watch.wait_update(Some(PATIENCE)).unwrap().unwrap().event.at);
+    for follower in cluster.nodes.iter().flatten() {
+        follower.signal("STOP");
+        let state = || std::fs::read_to_string(format!("/proc/{}/stat", follower.pid())).unwrap();
+        until("the follower has stopped", || state().contains(") T "));
+    }
+    put();
+    assert!(watch.wait_update(Some(Duration::from_millis(100))).unwrap().is_none());
+    dying.kill();
+    cluster.nodes.iter().flatten().for_each(|follower| follower.signal("CONT"));
+    assert_eq!(db.sync().wait().unwrap_err().status, CORERING_ERROR_OUTCOME_UNKNOWN);
+    db.sync().wait().unwrap();
+}
+
+#[test]
+fn the_errors_of_library_calls_are_counted_with_those_of_commands() {
+    let server = Server::standalone(&[]);
+    server.client().ok("ACL SETUSER app on >p ~a +@all");
+    server.client().ok("CACHE.LIMIT 0 100000 noeviction");
+    let db = Connection::connect(&format!("corering://app:p@127.0.0.1:{}", server.port), Default::default()).unwrap();
+    assert!([b"a", b"b"].iter().all(|key| db.put(MAIN, *key, &vec![0; 200_000], Default::default()).wait().is_err()));
+    let counts = server.client().text("INFO errorstats");
+    assert!(counts.contains("OOM:count=1") && counts.contains("NOPERM:count=1"), "{counts}");
+}

@@ -73,6 +73,12 @@ impl Client {
         self.get_with(SESSIONS, &session_key(id), |found| found.is_some())
     }
 
+    /// Returns whether a session is live, or may still have locks or keys.
+    #[doc(hidden)]
+    pub fn knows_session(&self, id: SessionId) -> bool {
+        self.shared.sessions.contains(id)
+    }
+
     /// Queues the loss of a lock of another group for [`Client::take_loss`].
     #[doc(hidden)]
     pub fn record_loss(&self, lost: &crate::LockLost) {

@@ -109,4 +109,10 @@ impl Client {
     pub fn epoch_origin(&self) -> crate::root::EpochOrigin {
         self.shared.root.origin()
     }
+
+    /// Returns a number that changes when the machine restarts.
+    #[doc(hidden)]
+    pub fn boot(&self) -> u64 {
+        self.shared.root.boot
+    }
 }

@@ -49,8 +49,10 @@ impl Channel {
         self.children().iter().for_each(|child| child.each(visit));
     }
 
+    /// Whether any write is in flight, or acknowledged and not known to be durable.
     pub fn has_writes(&self) -> bool {
-        lock(&self.state).calls.open.values().any(|entry| entry.effect != Effect::Read)
+        let calls = &lock(&self.state).calls;
+        calls.unsynced.needs_sync() || calls.open.values().any(|entry| entry.effect != Effect::Read)
     }
 
     /// Gives the slots that a new connection does not serve, and their calls, to new children.

@@ -110,7 +110,7 @@ impl NodeThreads {
             Some(leader) => self.set_group_role(leader.group, None),
             None => self.set_role(None),
         }
-        wait_until(timeout, || !leader.has_running_batches())
+        wait_until(timeout, || leader.library_clients.poll_stopped() && !leader.has_running_batches())
     }
 
     /// Accepts no more clients, and waits until this node's own have their replies and are closed.
