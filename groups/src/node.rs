@@ -332,7 +332,7 @@ impl Groups {
         }
     }
 
-    /// Names the running nodes that cannot open a connection to this one, or just this one if none can.
+    /// Names the running nodes to or from which no connection can be opened, or this one if it accepts none.
     /// They count as unheard, although their reports may still arrive over older connections.
     pub fn note_cannot_connect(&self, nodes: Vec<NodeId>) {
         *self.cannot_connect.lock() = nodes;

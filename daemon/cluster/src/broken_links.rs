@@ -53,16 +53,26 @@ pub fn between(voters: &BTreeMap<NodeId, PeerLinks>, now: Instant) -> Vec<(NodeI
 }
 
 /// The peers that cannot connect to this node, or just this node if none can. `peers` are those that it reaches.
-pub fn cannot_connect(own: NodeId, peers: &BTreeMap<NodeId, PeerLinks>, now: Instant) -> Vec<NodeId> {
+fn cannot_connect(own: NodeId, peers: &BTreeMap<NodeId, PeerLinks>, now: Instant) -> Vec<NodeId> {
     let failing = peers.iter().filter(|(_, links)| links.missed.lasting(now).any(|node| node == own));
     let failing = Vec::from_iter(failing.map(|(peer, _)| *peer));
     if !failing.is_empty() && failing.len() == peers.len() { vec![own] } else { failing }
 }
 
+/// The nodes to which one of `peers` can connect, although this node cannot.
+fn cut_off(peers: &BTreeMap<NodeId, PeerLinks>, now: Instant) -> BTreeSet<NodeId> {
+    peers.values().flat_map(|links| links.reached.lasting(now)).collect()
+}
+
+/// The running nodes with which new connections fail in either direction. A closed port names this node.
+pub fn unconnectable(own: NodeId, peers: &BTreeMap<NodeId, PeerLinks>, now: Instant) -> Vec<NodeId> {
+    cannot_connect(own, peers, now).into_iter().chain(cut_off(peers, now)).collect()
+}
+
 /// The peers that have fewer broken links than the leader, and so could serve the clients of more nodes.
 /// The best comes first. `peers` are those that the leader reaches.
 pub fn better_leaders(leader: NodeId, peers: &BTreeMap<NodeId, PeerLinks>, now: Instant) -> Vec<NodeId> {
-    let cut_off = BTreeSet::from_iter(peers.values().flat_map(|links| links.reached.lasting(now)));
+    let cut_off = cut_off(peers, now);
     let failing = cannot_connect(leader, peers, now);
     let is_closed = failing == [leader];
     let own_count = cut_off.len() + if is_closed { peers.len() } else { failing.len() };
@@ -109,6 +119,17 @@ mod tests {
             assert_eq!(cannot_connect(own, &peers, start + BROKEN_AFTER), blamed);
         }
         assert_eq!(cannot_connect(own, &BTreeMap::new(), start + BROKEN_AFTER), []);
+    }
+
+    #[test]
+    fn a_third_node_tells_a_link_without_new_connections_from_a_stopped_node() {
+        let (start, [own, third, far]) = (Instant::now(), [0, 1, 2].map(NodeId));
+        for (missed_by_third, failing) in [(vec![], vec![far]), (vec![far], vec![])] {
+            let mut peers = BTreeMap::from([(third, PeerLinks::default())]);
+            peers.get_mut(&third).unwrap().update(&missed_by_third, &[far], start);
+            assert_eq!(unconnectable(own, &peers, start + BROKEN_AFTER / 2), []);
+            assert_eq!(unconnectable(own, &peers, start + BROKEN_AFTER), failing);
+        }
     }
 
     #[test]

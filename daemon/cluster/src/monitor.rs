@@ -13,7 +13,7 @@ use corering_exec::exit::Failure;
 use corering_groups::GroupId;
 
 use super::access::Protection;
-use super::broken_links::{BROKEN_AFTER, cannot_connect};
+use super::broken_links::{BROKEN_AFTER, unconnectable};
 use super::node::Node;
 use super::node_info::NodeInfo;
 use super::tls::Fingerprint;
@@ -189,7 +189,7 @@ impl ClusterMonitor {
     fn leave_broken_link(&mut self, status: &RaftStatus) {
         let groups = &self.node.groups;
         if let Some(own) = groups.own_node() {
-            groups.note_cannot_connect(cannot_connect(own, &self.node.reached_peers(), Instant::now()));
+            groups.note_cannot_connect(unconnectable(own, &self.node.reached_peers(), Instant::now()));
         }
         if self.last_transfer.is_none_or(|last| last.elapsed() > 2 * BROKEN_AFTER)
             && let Some(successor) = leadership_transfer::successor_at_broken_link(&self.node, status)
