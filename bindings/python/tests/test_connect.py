@@ -220,6 +220,24 @@ def test_no_awaited_call_blocks_the_event_loop(server: Server) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("next_sync", ["awaited", "blocking"])
+def test_the_loss_that_a_cancelled_sync_has_found_is_raised_by_the_next(server: Server, next_sync: str) -> None:
+    async def main() -> None:
+        async with corering.aio.connect(server.url, durability="none") as db:
+            await db.put(b"a", b"1")
+            server.close()
+            with pytest.raises(asyncio.TimeoutError):
+                await asyncio.wait_for(db.sync(), 0.2)
+            server.start()
+            assert await db.get(b"a") is None
+            await db.put(b"b", b"1", durability="sync")
+            with pytest.raises(corering.OutcomeUnknownError):
+                await (db.sync() if next_sync == "awaited" else asyncio.to_thread(db.database.sync))
+            await db.sync()
+
+    asyncio.run(main())
+
+
 def test_a_deadline_does_not_pass_for_a_granted_lock(server: Server) -> None:
     with corering.connect(server.url) as db, db.session() as holder, holder.lock("a"):
         lock = db.lock("a")

@@ -459,7 +459,8 @@ class AsyncDatabase(Completions):
         """Makes all previously acknowledged writes durable."""
         if self._db._remote:
             # With several groups, submitting a sync blocks until the earlier writes are done.
-            await self._in_thread(self._db.sync)
+            syncs = self._db._home.syncs
+            syncs.report(await self._in_thread(lambda: syncs.run_for_task(self._db._sync)))
         else:
             await self._run(Operation(lib.CORERING_OP_SYNC, b""), None)
 

@@ -702,6 +702,9 @@ class Database(Reader):
 
     def sync(self) -> None:
         """Makes all previously acknowledged writes durable."""
+        self._home.syncs.run(self._sync)
+
+    def _sync(self) -> None:
         self._check(lib.corering_sync(self._db))
 
     def checkpoint(self) -> None:

@@ -21,6 +21,7 @@ from .greenlets import is_cooperative, may_yield, new_poll
 from .keeping import KeepAliveThread
 from .messages import Messages
 from .operations import Result, result
+from .syncing import Syncs
 
 #: Most waits end within this time, and then cost one call.
 _FAST_WAIT_MS = 5
@@ -46,6 +47,7 @@ class Home:
         #: Completion queues, by the id of their event loop.
         self.loop_queues: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self.keep_alive_thread = KeepAliveThread(self.db)
+        self.syncs = Syncs()
         self._idle: list[_Queue] = []
 
     @staticmethod
