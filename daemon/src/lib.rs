@@ -13,6 +13,7 @@ pub mod connection;
 mod directories;
 mod lock_replies;
 pub mod logging;
+mod mount;
 pub mod process;
 pub mod server;
 pub mod timestamp;

@@ -276,10 +276,8 @@ impl Host for Caller {
         cluster.groups().slot_map().ranges().iter().map(|slots| slots.start()).collect()
     }
 
-    /// A single server loses nothing with its process, and a group nothing while it keeps its leader.
     fn failure_domain(&self) -> Option<u64> {
-        let client = self.shared.engine.client();
-        Some(if self.is_replicated() { client.epoch_origin().start.0 } else { client.boot() })
+        Some(self.shared.failure_domain())
     }
 
     fn is_replicated(&self) -> bool {

@@ -111,6 +111,7 @@ pub struct Shared {
     pub transactions: Arc<OpenTransactions>,
     /// The connections that `CALLS` has taken over.
     pub library_clients: corering_connect::server::Clients,
+    failure_domain: std::sync::OnceLock<u64>,
     /// The number of batches that each thread is running on this engine.
     running_batches: Vec<CachePadded<AtomicUsize>>,
     /// A new leader is waiting for the other nodes to restore their subscriptions.
@@ -207,6 +208,18 @@ impl Shared {
         Shared::with_engine(Arc::new(server), services, engine)
     }
 
+    /// A number that changes whenever unsynced writes may have been lost. A group loses none while it
+    /// keeps its leader, and a single server none while its database stays mounted.
+    pub fn failure_domain(&self) -> u64 {
+        *self.failure_domain.get_or_init(|| {
+            let client = self.engine.client();
+            match self.cluster {
+                Some(_) => client.epoch_origin().start.0,
+                None => client.boot() ^ self.engine.report().db_id ^ crate::mount::id(&self.services.settings().dir),
+            }
+        })
+    }
+
     fn with_engine(server: Arc<ServerState>, services: KeyspaceServices, engine: Engine) -> Shared {
         let services = Arc::new(services);
         Shared {
@@ -223,6 +236,7 @@ impl Shared {
             replica: Replica::default(),
             transactions: Arc::default(),
             library_clients: Default::default(),
+            failure_domain: Default::default(),
             running_batches: (0..server.thread_count).map(|_| CachePadded::default()).collect(),
             awaits_subscribers: AtomicBool::new(true),
             resumed_links: Mutex::default(),

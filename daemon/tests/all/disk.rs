@@ -202,6 +202,25 @@ fn a_failing_disk_ends_the_daemon_with_its_own_status_and_loses_nothing() {
     model.verify(&mut server.client(), "after the repair");
 }
 
+#[test]
+fn a_sync_vouches_for_earlier_writes_after_a_kill_but_not_after_a_remount() {
+    let name = "a_sync_vouches_for_earlier_writes_after_a_kill_but_not_after_a_remount";
+    let Some(mut disk) = SmallDisk::create(name, &DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] }) else { return };
+    let (dir, socket) = (disk.path().join("data"), disk.healthy_dir().join("socket").display().to_string());
+    let flags = [&FLAGS[..6], &["--durability", "none", "--unixsocket", &socket]].concat();
+    let mut server = Server::start_logging(&dir, disk.healthy_dir(), &flags).unwrap();
+    let db = corering_connect::Connection::connect(&format!("unix://{socket}"), Default::default()).unwrap();
+    for is_remounted in [false, true] {
+        db.put(corering_engine::Keyspace::DEFAULT, b"key", b"value", Default::default()).wait().unwrap();
+        server.kill();
+        if is_remounted {
+            disk.repair();
+        }
+        server = Server::start_logging(&dir, disk.healthy_dir(), &flags).unwrap();
+        assert_eq!(db.sync().wait().err().map(|error| error.may_have_committed()), is_remounted.then_some(true));
+    }
+}
+
 /// Only the deletes themselves free space.
 #[test]
 fn a_full_disk_takes_writes_again_once_its_keys_are_deleted() {
