@@ -92,6 +92,11 @@ fn wait_and_since_go_by_the_groups_of_the_keys() {
     let version = client.integer("READ.VERSION");
     cluster.nodes[2].take().unwrap().kill();
     until("the others have the write", || text(&client.cmd("WAIT 2 200")) == "1");
+    until("both groups have leaders", || !client.cmd("MSET {a}1 2 {b}1 2").is_error());
+    // The root group's log has not grown, so it still counts the dead node.
+    for (wait, counts) in [("WAIT 2 0", "1"), ("WAIT 0 0", "1"), ("WAITAOF 0 2 0", "1 1")] {
+        expect(&mut client, &format!("MULTI => OK\n{wait} => QUEUED\nEXEC => {counts}"));
+    }
 
     // A node without a leader cannot know whether it has a version.
     cluster.nodes[1].take().unwrap().kill();

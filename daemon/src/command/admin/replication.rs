@@ -132,6 +132,11 @@ async fn wait_until_durable(
     loop {
         let status = status_as_leader()?;
         let durable = DurableAt::of(&status, entry);
+        if is_in_exec && cluster.groups().is_grown() {
+            // The client's node has asked for what the data groups have (`limit_waits`).
+            let followers = durable.followers.min(wanted.followers.max(0));
+            return Ok(Some(DurableAt { local: durable.local.min(wanted.local), followers }));
+        }
         let followers = wanted.followers.min(status.match_indexes.len() as i64);
         let is_enough = durable.local >= wanted.local && durable.followers >= followers;
         if is_enough || is_in_exec || future::poll_once(&mut timer).await.is_some() {

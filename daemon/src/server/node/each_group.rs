@@ -22,7 +22,6 @@ use crate::command::script::error_in;
 use crate::command::spec::Flags;
 use crate::command::table;
 use crate::connection::forwarding::batch::Batch;
-use crate::connection::forwarding::unsynced::UsedGroups;
 use crate::connection::registry::ClientFlags;
 
 /// Tells a cursor over groups from one that was issued before the cluster grew.
@@ -135,7 +134,7 @@ impl Routing<'_> {
         answer.transpose()
     }
 
-    async fn ask(&mut self, group: GroupId, request: Request<'_>) -> Result<Answer, CommandError> {
+    pub(super) async fn ask(&mut self, group: GroupId, request: Request<'_>) -> Result<Answer, CommandError> {
         self.try_ask(group, request).await?.ok_or(NO_OWNER)
     }
 
@@ -187,34 +186,6 @@ impl Routing<'_> {
             self.session.ctx().reply_limits().check(replies.values().map(Vec::len).sum(), "ask for less at a time")?;
         }
         Ok(replies)
-    }
-
-    /// Replies with the lowest counts of the groups that the connection has used. Returns false if
-    /// there are none.
-    async fn wait(&mut self, request: Request<'_>) -> Result<bool, CommandError> {
-        let (UsedGroups { mut known, may_be_any }, mut slot) = (self.router.used_groups(), 0);
-        while may_be_any && slot < SLOTS {
-            let slots = self.range_of(slot).await?;
-            known.insert(GroupId::of(slots));
-            slot = slots.end();
-        }
-        let (mut args, mut lowest) = (Vec::from_iter(request.iter().map(<[u8]>::to_vec)), Vec::new());
-        for group in known {
-            let reply = decode(&self.ask(group, OwnedRequest::from_args(&args).request()).await?.0);
-            let counts = reply.as_array().unwrap_or(std::slice::from_ref(&reply));
-            lowest.resize(counts.len(), i64::MAX);
-            for ((lowest, count), wanted) in lowest.iter_mut().zip(counts).zip(&mut args[1..]) {
-                *lowest = count.as_integer().unwrap_or(0).min(*lowest);
-                // Otherwise each group would wait the whole timeout for the same dead node.
-                *wanted = parse_i64(wanted).unwrap_or(0).min(*lowest).to_string().into_bytes();
-            }
-        }
-        let mut reply = self.session.reply();
-        if lowest.len() > 1 {
-            reply.array(lowest.len());
-        }
-        lowest.iter().for_each(|count| reply.integer(*count));
-        Ok(!lowest.is_empty())
     }
 
     /// Passes on the first group's reply that is wanted, or else a refusal to kill a script. Returns

@@ -19,3 +19,4 @@ mod split_check;
 mod switch_master;
 pub mod thread;
 mod uplink;
+mod wait;

@@ -216,6 +216,9 @@ impl Routing<'_> {
         };
         let end = (first + 1..limit).find(is_foreign).unwrap_or(limit);
         self.router.used.may_be_any |= writes_beyond;
+        if let Some(queued) = batch.queued.as_mut().filter(|_| GroupId::of(slots).is_root()) {
+            *queued = Box::pin(self.limit_waits(queued)).await;
+        }
         let mut commands = Requests::default();
         (first..end).for_each(|at| commands.push(batch.commands.get(at.into())));
         let part = Batch {
