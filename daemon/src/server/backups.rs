@@ -20,6 +20,7 @@ use corering_engine::check::has_import_marker;
 use corering_engine::layout::CONTROL_FILE;
 use corering_engine::{BackupOptions, Engine};
 use corering_exec::exit::{self, Failure};
+use corering_groups::GroupId;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -104,7 +105,17 @@ fn handle_request(mut client: UnixStream, source: &BackupSource, cluster: Option
     let report = match cluster.filter(|cluster| cluster.groups().is_grown()) {
         Some(cluster) => back_up_groups(cluster, dest, options),
         None => {
-            let backup = source().and_then(|engine| create_backup(&engine, dest, options));
+            let leadership =
+                || cluster?.raft_status(GroupId::ROOT).filter(|it| it.leader == Some(it.id)).map(|it| it.term);
+            let before = leadership();
+            let mut backup = source().and_then(|engine| create_backup(&engine, dest, options));
+            if backup.as_ref().is_err_and(|failure| failure.status == exit::DISK)
+                && before.is_some()
+                && leadership() != before
+            {
+                backup =
+                    Err(Failure::new(exit::IN_USE, "the node has lost its leadership meanwhile; repeat the backup"));
+            }
             cluster.inspect(|cluster| cluster.groups().record_backup(backup.as_ref().ok().map(|it| it.report)));
             backup.map(|backup| as_json(&backup))
         }
