@@ -30,6 +30,7 @@ mod node;
 mod participant;
 mod pause;
 pub mod placement;
+mod reachability;
 mod replica;
 pub mod report;
 mod run_ahead;

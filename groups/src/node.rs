@@ -102,6 +102,7 @@ pub struct Groups {
     pub(crate) balancer: Mutex<Balancer>,
     pub(crate) links: Mutex<Links>,
     cannot_connect: Mutex<Vec<NodeId>>,
+    pub(crate) reachability: Mutex<crate::reachability::Reachability>,
     pub(crate) backups: Mutex<BackupStats>,
     pub(crate) calls: PendingCalls,
     pub(crate) streams: Streams,
@@ -137,6 +138,7 @@ impl Groups {
             balancer: Mutex::default(),
             links: Mutex::default(),
             cannot_connect: Mutex::default(),
+            reachability: Mutex::default(),
             backups: Mutex::default(),
             streams: Streams::default(),
             changed: Event::default(),
@@ -251,6 +253,7 @@ impl Groups {
             Message::Reply { id, result } => self.calls.complete(id, result),
             Message::Stream { id, event } => self.on_stream_event(from, id, event),
             Message::Notice(bytes) => self.env.on_notice(&bytes),
+            Message::CannotConnect { reached } => _ = self.reachability.lock().insert(from, (reached, self.now_ns())),
         }
     }
 

@@ -6,6 +6,7 @@ scripts/backends.sh runs this in a new namespace, which holds the bridge between
 from __future__ import annotations
 
 import contextlib
+import functools
 import subprocess
 import sys
 import time
@@ -13,6 +14,7 @@ from pathlib import Path
 
 import corering
 import pytest
+import redis
 
 from .backends import Server, cluster, tool, until
 
@@ -91,6 +93,43 @@ def test_a_broken_link_at_a_leader_is_only_a_pause(tmp_path: Path, is_grown: boo
             time.sleep(0.1)
         assert nodes.leader() is nodes.nodes[3 - leader - other]
         assert [node.command("INCR", "n") for node in nodes.nodes] == [1, 2, 3]
+
+
+SYN = "tcp flags & (syn|ack) == syn"
+
+
+@pytest.mark.parametrize("is_grown", [False, True])
+@pytest.mark.parametrize(("packets", "links"), [(SYN, 1), (SYN, 2), (SYN, 3), ("meta length > 1400", 1), ("meta length > 1400", 2)])
+def test_leaders_avoid_links_that_open_no_new_connections(tmp_path: Path, is_grown: bool, packets: str, links: int) -> None:
+    with Network(100 + 3 * links + 20 * is_grown + 40 * (packets == SYN)) as network:
+        nodes = network.enter_context(cluster(tmp_path, network.node))
+        for step in ("grow", "balance") if is_grown else ():
+            tool("cluster", step, "--url", f"redis://{nodes.nodes[0].address}")
+        leader = nodes.nodes.index(nodes.leader())
+        one, two = (leader + 1) % 3, (leader + 2) % 3
+        for link in [(leader, one), (leader, two), (one, two)][:links]:
+            for here, there in (link, link[::-1]):
+                chain = f"type filter hook input priority 0; ip saddr {network.host(there)} {packets} drop;"
+                subprocess.run([*network.wrappers[here], "nft", f"table ip t {{ chain c {{ {chain} }}; }}"], check=True)
+
+        def leads() -> bool:
+            return bool(nodes.nodes[leader].command("ROLE")[0] == "master")
+
+        if links == 3:
+            # A transfer would only end the connections that still work.
+            time.sleep(20)
+            assert leads() and "is broken" not in "".join(node.path.with_suffix(".log").read_text() for node in nodes.nodes)
+            return
+        until(lambda: not leads())
+        for node in (one, two):
+            for key in range(30):
+                until(functools.partial(stores, nodes.nodes[node], f"key{key}"))
+
+
+def stores(node: Server, key: str) -> bool:
+    with contextlib.suppress(redis.RedisError):
+        return bool(node.command("SET", key, "v" * 5000))
+    return False
 
 
 def test_no_stale_leader_writes(tmp_path: Path) -> None:

@@ -11,15 +11,15 @@ pub const BROKEN_AFTER: Duration = Duration::from_secs(5);
 
 /// Some nodes, each with the time since which it is one of them.
 #[derive(Clone, Default)]
-struct NodesSince(BTreeMap<NodeId, Instant>);
+pub struct NodesSince(BTreeMap<NodeId, Instant>);
 
 impl NodesSince {
-    fn update(&mut self, nodes: &[NodeId], except: &[NodeId], now: Instant) {
+    pub fn update(&mut self, nodes: &[NodeId], except: &[NodeId], now: Instant) {
         let nodes = nodes.iter().filter(|node| !except.contains(node));
         self.0 = nodes.map(|node| (*node, self.0.get(node).copied().unwrap_or(now))).collect();
     }
 
-    fn lasting(&self, now: Instant) -> impl Iterator<Item = NodeId> {
+    pub fn lasting(&self, now: Instant) -> impl Iterator<Item = NodeId> {
         self.0.iter().filter(move |(_, since)| now >= **since + BROKEN_AFTER).map(|(node, _)| *node)
     }
 }

@@ -33,6 +33,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     let others = node.peers.others();
     message["others"] = others.iter().map(|(_, info)| info.to_json()).collect();
     message["refuses_writes"] = node.peers.access.service().is_some_and(|service| service.refuses_writes()).into();
+    message["replicas"] = node.peers.access.configured.settings.replicas.into();
     message["run"] = node.run.into();
     message["makes_backups"] = node.makes_backups().into();
     message["unreachable"] = unreachable_nodes(node).iter().map(|number| number.0).collect();
@@ -65,12 +66,24 @@ fn record_members(node: &Node, message: &Value) {
     node.root_group.note_members(LogIndex(commit_index), members.collect());
 }
 
-fn unreachable_nodes(node: &Node) -> Vec<NodeId> {
+pub(super) fn unreachable_nodes(node: &Node) -> Vec<NodeId> {
     let others = node.peers.others().into_iter();
     others
         .filter(|(_, info)| node.peers.peer(&info.key).unreachable.is_some())
         .filter_map(|(number, _)| number)
         .collect()
+}
+
+/// Warnings for the status of a cluster with one group. With several, the nodes' reports have their settings.
+pub(super) fn unequal_replicas(node: &Node) -> impl Iterator<Item = String> {
+    let own = u64::from(node.peers.access.configured.settings.replicas);
+    node.peers.others().into_iter().filter(|_| !node.groups.is_grown()).filter_map(move |(number, info)| {
+        let (number, other) = (number?, node.peers.peer(&info.key).replicas.filter(|other| *other != own)?);
+        let own_number = node.groups.own_node()?;
+        Some(format!(
+            "the setting replicas differs between nodes: node {number} has {other}, and node {own_number} has {own}"
+        ))
+    })
 }
 
 fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
@@ -91,6 +104,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| peer.are_writes_stopped = message["writes_stopped"] == true);
     peers.update_peer(from, |peer| peer.makes_backups = message["makes_backups"] == true);
     peers.update_peer(from, |peer| peer.disk_fault = message["disk_fault"].as_str().map(str::to_owned));
+    peers.update_peer(from, |peer| peer.replicas = message["replicas"].as_u64());
     // Older releases send no such list.
     if let Ok(there) = serde_json::from_value::<Vec<u16>>(message["unreachable"].clone()) {
         let (there, here) = (Vec::from_iter(there.into_iter().map(NodeId)), unreachable_nodes(node));

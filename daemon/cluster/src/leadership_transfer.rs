@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use corering_engine::raft::{Member, RaftGroup as _, RaftStatus, ReplicaId};
+use corering_engine::runtime::peers::NodeId;
 
 use super::node::Node;
 use super::node_info::is_drained;
@@ -40,11 +41,16 @@ pub fn best_successor<'a>(node: &Node, status: &'a RaftStatus) -> Option<&'a Mem
 }
 
 /// A voter that the clients of more nodes can reach, if this node leads the only group.
-pub(super) fn successor_at_broken_link(node: &Node, status: &RaftStatus) -> Option<ReplicaId> {
+pub(super) fn successor_at_broken_link(
+    node: &Node,
+    status: &RaftStatus,
+    better_connected: &[NodeId],
+) -> Option<ReplicaId> {
     let own = members::own_member(status).filter(|own| status.leader == Some(own.id) && !node.groups.is_grown())?;
     let better = broken_links::better_leaders(own.node, &node.reached_peers(), Instant::now());
     let is_ready = |member: &Member| node.groups.root.unready(status).iter().all(|(id, _)| *id != member.id);
-    let mut able = better.iter().filter_map(|peer| candidates(node, status).find(|it| it.node == *peer));
+    let mut able =
+        better.iter().chain(better_connected).filter_map(|peer| candidates(node, status).find(|it| it.node == *peer));
     able.find(|member| !is_drained(member) && is_ready(member)).map(|member| member.id)
 }
 

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use corering_engine::raft::{RaftGroup as _, RaftStatus, Term};
+use corering_engine::raft::{FeatureLevel, RaftGroup as _, RaftStatus, Term};
 use corering_engine::runtime::peers::NodeId;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 use corering_groups::GroupId;
 
 use super::access::Protection;
-use super::broken_links::{BROKEN_AFTER, unconnectable};
+use super::broken_links::{BROKEN_AFTER, NodesSince, unconnectable};
 use super::node::Node;
 use super::node_info::NodeInfo;
 use super::tls::Fingerprint;
@@ -88,6 +88,9 @@ struct ClusterMonitor {
     problems: BTreeMap<(NodeId, ProblemKind), Instant>,
     last_warnings: BTreeMap<ProblemKind, Instant>,
     last_transfer: Option<Instant>,
+    last_cannot_connect: Instant,
+    /// The nodes that only older connections link to this one, and that can connect to more nodes than it.
+    better_connected: NodesSince,
     leader: Option<(NodeId, Term)>,
     /// When the leader was lost, and whether that was logged.
     leaderless: Option<(Instant, bool)>,
@@ -109,6 +112,8 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
         problems: BTreeMap::new(),
         last_warnings: BTreeMap::new(),
         last_transfer: None,
+        last_cannot_connect: Instant::now(),
+        better_connected: NodesSince::default(),
         leader: None,
         leaderless: None,
         leaderless_groups: BTreeMap::new(),
@@ -186,13 +191,31 @@ impl ClusterMonitor {
         }
     }
 
+    /// Health checks need new connections, so they tell nothing about the nodes to which those fail.
+    fn find_better_connected(&mut self) -> Vec<NodeId> {
+        let (groups, reached) = (&self.node.groups, Vec::from_iter(self.node.reached_peers().into_keys()));
+        let (count, now) = (reached.len() as u16, Instant::now());
+        // Release 0.1.0 knows only Raft's frames.
+        if now >= self.last_cannot_connect + CHECK_INTERVAL
+            && self.node.root_group.feature_level() > FeatureLevel::RELEASE_0_1
+        {
+            self.last_cannot_connect = now;
+            health::unreachable_nodes(&self.node).into_iter().for_each(|node| groups.send_cannot_connect(node, count));
+        }
+        self.better_connected.update(&groups.better_connected(count), &reached, now);
+        self.better_connected.lasting(now).collect()
+    }
+
     fn leave_broken_link(&mut self, status: &RaftStatus) {
-        let groups = &self.node.groups;
+        let (better_connected, groups) = (self.find_better_connected(), &self.node.groups);
         if let Some(own) = groups.own_node() {
-            groups.note_cannot_connect(unconnectable(own, &self.node.reached_peers(), Instant::now()));
+            let mut failing = unconnectable(own, &self.node.reached_peers(), Instant::now());
+            failing.extend(&better_connected);
+            groups.note_cannot_connect(failing);
         }
         if self.last_transfer.is_none_or(|last| last.elapsed() > 2 * BROKEN_AFTER)
-            && let Some(successor) = leadership_transfer::successor_at_broken_link(&self.node, status)
+            && let Some(successor) =
+                leadership_transfer::successor_at_broken_link(&self.node, status, &better_connected)
         {
             self.last_transfer = Some(Instant::now());
             match leadership_transfer::start(&self.node, successor) {

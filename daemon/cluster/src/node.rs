@@ -463,6 +463,7 @@ impl Cluster for Node {
             let named = |group| Some(format!("node {} has a damaged table in group {group}; see its log", node?));
             weak.extend(groups.into_iter().filter_map(named));
         }
+        weak.extend(super::health::unequal_replicas(self));
         let links = if self.groups.is_grown() { Vec::new() } else { self.broken_links(&status) };
         for (one, other) in &links {
             weak.push(format!("the link of nodes {one} and {other} is broken, although both are running"));

@@ -441,7 +441,8 @@ fn growth_takes_open_files_from_idle_clients_and_ends_before_the_last() {
     let cluster = first_node(&["--groups-per-node", "4"], &[], |_| ());
     let pid = cluster.nodes[0].as_ref().unwrap().pid().cast_signed();
     cluster.await_voters(1);
-    let limit = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count() as u64 * 5 / 2;
+    // A replica adds half of the present files. This suffices for the first split, and not for the second.
+    let limit = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count() as u64 * 17 / 4;
     rlimit::prlimit(pid, rlimit::Resource::NOFILE, Some((limit, limit)), None).unwrap();
     let mut clients = Vec::from_iter((0..limit).map_while(|_| {
         let mut client = Client::connect(cluster.port(0));
@@ -454,4 +455,11 @@ fn growth_takes_open_files_from_idle_clients_and_ends_before_the_last() {
     assert!(clients.iter_mut().any(|client| client.try_call(&["PING"]).is_err()));
     drop(clients);
     until("it serves", || Client::connect(cluster.port(0)).try_call(&["SET", "a", "1"]).is_ok_and(|it| !it.is_error()));
+}
+
+#[test]
+fn the_status_of_one_group_names_a_node_with_another_number_of_replicas() {
+    let mut cluster = first_node(&[], &[], |_| ());
+    join(&mut cluster, 1, &["--replicas", "5"]);
+    await_status(&cluster, "the setting replicas differs between nodes: node 1 has 5, and node 0 has 3");
 }
