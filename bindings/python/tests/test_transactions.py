@@ -496,7 +496,9 @@ def test_a_timeout_ends_the_wait_for_a_key_lock(db: corering.Database) -> None:
 def test_a_sync_follows_the_batches_that_were_queued_before_it(db: corering.Database) -> None:
     async def main() -> None:
         async with AsyncDatabase(db) as tasks:
-            batches = [tasks.batch().put(b"a%d" % n, b"").put(b"b%d" % n, b"").incr(b"total") for n in range(12)]
+            batches = [tasks.batch().put(b"a%d" % n, b"").put(b"b%d" % n, b"") for n in range(12)]
+            for batch in batches:
+                batch.incr(b"total")
             commits = [asyncio.ensure_future(tasks.commit(batch)) for batch in batches]
             await asyncio.sleep(0)
             await tasks.sync()

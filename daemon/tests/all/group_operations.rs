@@ -438,22 +438,30 @@ fn a_removal_that_counts_on_a_dead_node_drains_nothing() {
 
 #[test]
 fn growth_takes_open_files_from_idle_clients_and_ends_before_the_last() {
-    let cluster = first_node(&["--groups-per-node", "4"], &[], |_| ());
+    let cluster = first_node(&["--groups-per-node", "2"], &[], |_| ());
     let pid = cluster.nodes[0].as_ref().unwrap().pid().cast_signed();
     cluster.await_voters(1);
-    // A replica adds half of the present files. This suffices for the first split, and not for the second.
-    let limit = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count() as u64 * 17 / 4;
-    rlimit::prlimit(pid, rlimit::Resource::NOFILE, Some((limit, limit)), None).unwrap();
-    let mut clients = Vec::from_iter((0..limit).map_while(|_| {
+    let open = || std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count() as u64;
+    let set_limit = |limit| rlimit::prlimit(pid, rlimit::Resource::NOFILE, Some((limit, limit)), None).unwrap();
+    set_limit(open() * 9 / 2);
+    let mut clients = Vec::from_iter(std::iter::from_fn(|| {
         let mut client = Client::connect(cluster.port(0));
         client.try_call(&["PING"]).is_ok_and(|reply| !reply.is_error()).then_some(client)
     }));
     clients.truncate(clients.len() - 4);
-    until("the cluster grows", || cluster.run(&["cluster", "grow"]).is_ok());
     let log = || cluster.nodes[0].as_ref().unwrap().log_text();
-    until("a split is refused", || log().contains("needs a higher limit of open files"));
-    assert!(clients.iter_mut().any(|client| client.try_call(&["PING"]).is_err()));
+    // The tool itself may lose its connection.
+    until("the cluster grows", || cluster.run(&["cluster", "grow"]).is_ok() || log().contains("has given the slots"));
+    until("a client is disconnected", || clients.iter_mut().any(|client| client.try_call(&["PING"]).is_err()));
     drop(clients);
+    until("it is balanced", || cluster.run(&["cluster", "balance"]).is_ok());
+    let mut client = Client::connect(cluster.port(0));
+    until("the clients are gone", || client.text("CLIENT LIST").lines().count() == 1);
+    set_limit(open() * 3 / 2);
+    let mut split = std::process::Command::new(env!("CARGO_BIN_EXE_corering"));
+    let mut split = split.args(["cluster", "split", "0", "--port", &cluster.port(0).to_string()]).spawn().unwrap();
+    until("a split is refused", || log().contains("needs a higher limit of open files"));
+    split.kill().and_then(|()| split.wait()).unwrap();
     until("it serves", || Client::connect(cluster.port(0)).try_call(&["SET", "a", "1"]).is_ok_and(|it| !it.is_error()));
 }
 
