@@ -213,9 +213,10 @@ impl Shared {
     pub fn failure_domain(&self) -> u64 {
         *self.failure_domain.get_or_init(|| {
             let client = self.engine.client();
+            let superblock = self.services.settings().dir.join(corering_engine::layout::SUPERBLOCK_FILE);
             match self.cluster {
                 Some(_) => client.epoch_origin().start.0,
-                None => client.boot() ^ self.engine.report().db_id ^ crate::mount::id(&self.services.settings().dir),
+                None => client.boot() ^ self.engine.report().db_id ^ crate::mount::id(&superblock),
             }
         })
     }
