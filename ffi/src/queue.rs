@@ -362,6 +362,12 @@ impl Queue {
         while reaped < outs.len()
             && let Some(done) = self.shared.reap()
         {
+            if let Outcome::Failed(error) = &done.outcome
+                && done.kind == corering_op_kind::CORERING_OP_SYNC as u32
+                && let Remote(remote) = self.db.client()
+            {
+                remote.note_sync_error(error.status());
+            }
             outs.set(reaped, done.outcome.into_c(done.user_data, done.kind));
             reaped += 1;
             count.set(reaped);

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import select
 import shutil
 import signal
 import subprocess
@@ -18,6 +19,7 @@ from typing import Any, Callable
 import corering
 import corering.aio
 import pytest
+from corering._native import ffi, lib
 from corering.recipes import Group, Mirror, Registry
 
 from .backends import Server, cluster, free_port, grown, tool, until
@@ -234,6 +236,23 @@ def test_the_loss_that_a_cancelled_sync_has_found_is_raised_by_the_next(server: 
             with pytest.raises(corering.OutcomeUnknownError):
                 await (db.sync() if next_sync == "awaited" else asyncio.to_thread(db.database.sync))
             await db.sync()
+
+    asyncio.run(main())
+
+
+def test_queued_syncs_report_a_loss_until_one_is_reaped(server: Server) -> None:
+    async def main() -> None:
+        async with corering.aio.connect(server.url, durability="none") as db:
+            await db.put(b"a", b"1")
+            server.close()
+            server.start()
+            sync = corering.Operation(lib.CORERING_OP_SYNC, b"")
+            abandoned = corering.aio.AsyncDatabase(db.database)
+            assert abandoned._send(sync, ffi.NULL, 0) == 0 and select.select([abandoned._fd], [], [], 60)[0]
+            abandoned._end()
+            with pytest.raises(corering.OutcomeUnknownError):
+                await db._run(sync, None)
+            await db._run(sync, None)
 
     asyncio.run(main())
 

@@ -24,6 +24,8 @@ struct Decoder<T> {
     effect: Effect,
     /// Sees the result before the caller does.
     inspect: Option<fn(&Channel, &T)>,
+    /// For a program's sync: the number of losses of which it knew at the start.
+    reported_losses: Option<u64>,
 }
 
 impl<T> Decoder<T> {
@@ -32,6 +34,7 @@ impl<T> Decoder<T> {
             Effect::Read => Error::malformed(),
             _ => Error::unknown(Error::malformed()),
         });
+        self.reported_losses.map_or(Ok(()), |reported| channel.dialer.losses.check(reported))?;
         decoded.inspect(|result| self.inspect.iter().for_each(|inspect| inspect(channel, result)))
     }
 }
@@ -66,7 +69,12 @@ impl Channel {
     ) -> Call<T> {
         let (channel, id) =
             started.map_or_else(|error| (Arc::clone(self), Err(error)), |(channel, id)| (channel, Ok(id)));
-        let decoder = Decoder { decode: |bytes| T::from_wire(bytes), effect: request.effect(), inspect: None };
+        let decoder = Decoder {
+            decode: |bytes| T::from_wire(bytes),
+            effect: request.effect(),
+            inspect: None,
+            reported_losses: None,
+        };
         Call { channel, id: Some(id), decoder }
     }
 }
@@ -80,7 +88,7 @@ impl<T> Call<T> {
         Call {
             channel: Arc::clone(&self.channel),
             id: self.id.take(),
-            decoder: Decoder { decode, effect: self.decoder.effect, inspect: None },
+            decoder: Decoder { decode, effect: self.decoder.effect, inspect: None, reported_losses: None },
         }
     }
 
@@ -89,13 +97,24 @@ impl<T> Call<T> {
         self
     }
 
+    pub(super) fn checking_losses(mut self, reported: u64) -> Call<T> {
+        self.decoder.reported_losses = Some(reported);
+        self
+    }
+
+    /// Returns what must see the call's error when the program receives it.
+    fn on_delivery(&self) -> impl FnOnce(&Error) + use<T> {
+        let losses = self.decoder.reported_losses.map(|_| Arc::clone(&self.channel.dialer.losses));
+        move |error| losses.iter().for_each(|losses| losses.note_delivery(error.status))
+    }
+
     fn claim(&mut self) -> Result<u64> {
         self.id.take().expect("claiming the result consumes the call")
     }
 
     pub fn wait(mut self) -> Result<T> {
         let id = self.claim()?;
-        self.decoder.run(&self.channel, self.channel.wait(id, &mut None))
+        self.decoder.run(&self.channel, self.channel.wait(id, &mut None)).inspect_err(self.on_delivery())
     }
 
     pub fn canceller(&self) -> Canceller {
@@ -119,10 +138,10 @@ impl<T: Send + 'static> IntoFuture for Call<T> {
     type IntoFuture = Pin<Box<dyn Future<Output = Result<T>> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let (completer, result) = pending(None);
+        let ((completer, result), on_delivery) = (pending(None), self.on_delivery());
         self.channel.flush();
         self.on_ready(|result| completer.complete(Ok(result)));
-        Box::pin(async { result.await? })
+        Box::pin(async { result.await?.inspect_err(on_delivery) })
     }
 }
 

@@ -22,7 +22,6 @@ pub struct Entry {
     pub effect: Effect,
     pub changed_object: Option<u64>,
     pub names_keyspace: bool,
-    pub is_sync: bool,
     pub is_pipelined: bool,
     pub started: Instant,
     /// The end of the wait that the call asks for. `None`: no limit.
@@ -92,9 +91,7 @@ impl Calls {
         if entry.lane != 0 {
             self.idle_lanes.push(entry.lane);
         }
-        let has_other_syncs = || self.open.values().any(|other| other.is_sync);
-        let lost = if entry.is_sync && result.is_ok() { self.unsynced.sync_error(has_other_syncs) } else { None };
-        self.deliver(id, lost.map_or(result, Err).map(<[u8]>::to_vec));
+        self.deliver(id, result.map(<[u8]>::to_vec));
         Some(entry.started)
     }
 

@@ -249,7 +249,6 @@ impl Channel {
             effect,
             changed_object,
             names_keyspace: matches!(request, Request::Keyspace { .. }),
-            is_sync: matches!(request, Request::Sync),
             is_pipelined,
             started: now,
             wait_until,
@@ -487,7 +486,10 @@ impl Channel {
                 continue;
             }
             if let (UNSYNCED_NOTICE, Ok(notice)) = (id, &result) {
-                state.calls.unsynced.on_notice(Wire::from_wire(notice).ok_or_else(Error::malformed)?);
+                state
+                    .calls
+                    .unsynced
+                    .on_notice(Wire::from_wire(notice).ok_or_else(Error::malformed)?, &self.dialer.losses);
                 continue;
             }
             self.replies.fetch_add(1, Relaxed);

@@ -50,6 +50,7 @@ pub struct Dialer {
     pub options: ConnectOptions,
     pub keyspaces: OpenKeyspaces,
     pub identity: Arc<Identity>,
+    pub losses: Arc<super::unsynced::Losses>,
     pub messages: Messages,
     pub owner: OnceLock<Owner>,
     pub transient_sessions: Mutex<SessionList>,
@@ -147,6 +148,7 @@ impl Dialer {
             options,
             keyspaces,
             identity,
+            losses: Arc::default(),
             messages,
             owner,
             transient_sessions,
@@ -161,7 +163,12 @@ impl Dialer {
     /// Returns a dialer for another connection of the same handle. What either learns of the nodes serves both.
     pub fn sibling(&self, target: Target) -> Dialer {
         let new = Dialer::new(target, self.options.clone(), self.keyspaces.clone(), Arc::clone(&self.identity));
-        Dialer { nodes: Arc::clone(&self.nodes), channels: Arc::clone(&self.channels), ..new }
+        Dialer {
+            nodes: Arc::clone(&self.nodes),
+            channels: Arc::clone(&self.channels),
+            losses: Arc::clone(&self.losses),
+            ..new
+        }
     }
 
     /// Returns a dialer for a data group of the same cluster.

@@ -104,16 +104,20 @@ impl Connection {
 
     pub fn sync(&self) -> Call<()> {
         // The root group syncs all groups, but must not overtake the writes that are on their way to them.
-        let mut earlier = Vec::new();
+        let (mut earlier, reported) = (Vec::new(), self.channel.dialer.losses.reported());
         for child in self.channel.children() {
             child.each(&mut |channel| earlier.extend(channel.has_writes().then(|| channel.call(&Request::Sync))));
         }
-        let results = Vec::from_iter(earlier.into_iter().map(Call::<()>::wait));
-        // A possible loss is reported only once, so no other error may hide it.
-        let errors = results.into_iter().filter_map(Result::err);
-        let started = errors.max_by_key(crate::Error::may_have_committed).map_or(Ok(()), Err);
+        let started = earlier.into_iter().try_for_each(Call::<()>::wait);
         self.channel
             .track(&Request::Sync, started.and_then(|()| self.channel.start(&Request::Sync, Duration::ZERO, false)))
+            .checking_losses(reported)
+    }
+
+    /// Call this when the program receives a sync's error through [`Call::on_ready`]. Until then, later syncs report
+    /// the same loss.
+    pub fn note_sync_error(&self, status: crate::status::corering_status) {
+        self.channel.dialer.losses.note_delivery(status);
     }
 
     /// Runs an operation of a queue, saga or cache. One that finds nothing waits up to `wait`.

@@ -203,21 +203,31 @@ fn a_failing_disk_ends_the_daemon_with_its_own_status_and_loses_nothing() {
 }
 
 #[test]
-fn a_sync_vouches_for_earlier_writes_after_a_kill_but_not_after_a_remount() {
-    let name = "a_sync_vouches_for_earlier_writes_after_a_kill_but_not_after_a_remount";
+fn a_sync_vouches_for_earlier_writes_after_a_kill_but_not_on_other_files() {
+    let name = "a_sync_vouches_for_earlier_writes_after_a_kill_but_not_on_other_files";
     let Some(mut disk) = SmallDisk::create(name, &DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] }) else { return };
     let (dir, socket) = (disk.path().join("data"), disk.healthy_dir().join("socket").display().to_string());
     let flags = [&FLAGS[..6], &["--durability", "none", "--unixsocket", &socket]].concat();
     let mut server = Server::start_logging(&dir, disk.healthy_dir(), &flags).unwrap();
     let db = corering_connect::Connection::connect(&format!("unix://{socket}"), Default::default()).unwrap();
-    for is_remounted in [false, true] {
+    for event in ["kill", "remount", "copy", "kill"] {
         db.put(corering_engine::Keyspace::DEFAULT, b"key", b"value", Default::default()).wait().unwrap();
         server.kill();
-        if is_remounted {
+        if event == "remount" {
             disk.repair();
+        } else if event == "copy" {
+            let original = dir.with_extension("old");
+            std::fs::rename(&dir, &original).unwrap();
+            assert!(std::process::Command::new("cp").arg("-a").args([&original, &dir]).status().unwrap().success());
+            std::fs::remove_dir_all(original).unwrap();
         }
         server = Server::start_logging(&dir, disk.healthy_dir(), &flags).unwrap();
-        assert_eq!(db.sync().wait().err().map(|error| error.may_have_committed()), is_remounted.then_some(true));
+        // Nobody receives the result of this one.
+        let (done, finished) = std::sync::mpsc::channel();
+        db.sync().on_ready(move |_| done.send(()).unwrap());
+        finished.recv().unwrap();
+        let is_unknown = db.sync().wait().err().map(|error| error.may_have_committed());
+        assert_eq!(is_unknown, (event != "kill").then_some(true), "{event}");
     }
 }
 
