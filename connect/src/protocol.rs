@@ -21,6 +21,8 @@ pub const NO_REPLY: u64 = 0;
 pub const NODES_NOTICE: u64 = u64::MAX - 1;
 /// The same for the server's failure domain, and whether the connection has unsynced writes there.
 pub const UNSYNCED_NOTICE: u64 = u64::MAX - 2;
+/// Follows the [`Hello`] of a process that has opened a shared directory with `skip_damaged_blocks`.
+pub const SKIPS_DAMAGE: u8 = 1;
 /// A wait without a limit.
 pub const FOREVER: u64 = u64::MAX;
 /// A page of a cursor, watch or load ends once it has this size.

@@ -45,6 +45,14 @@ def test_calls_on_all_keys_fail_unless_told_to_skip_the_block(damaged: Path, sha
         assert len(set(counts.values())) == 1 and KEYS - 100 < counts["len"] < KEYS
 
 
+def test_a_shared_handle_does_not_inherit_skipping_from_the_owner(damaged: Path) -> None:
+    with corering.open(damaged, shared=True, skip_damaged_blocks=True) as owner:
+        with pytest.raises(corering.Error, match="set skip_damaged_blocks here too"):
+            corering.open(damaged, shared=True)
+        with corering.open(damaged, shared=True, skip_damaged_blocks=True) as guest:
+            assert len(guest) == len(owner)
+
+
 def test_a_range_delete_covers_the_lost_keys(damaged: Path) -> None:
     with corering.open(damaged) as db:
         db.delete_range(b"00")

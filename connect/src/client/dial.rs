@@ -398,7 +398,12 @@ impl Dialer {
             durability: self.options.durability,
             keyspaces: self.keyspaces.list(),
         };
-        write_frame(&mut link.output, |out| hello.encode(out));
+        let skips_damage =
+            matches!(&self.target, Target::Directory { options: Some(it), .. } if it.skip_damaged_blocks);
+        write_frame(&mut link.output, |out| {
+            hello.encode(out);
+            out.extend(skips_damage.then_some(crate::protocol::SKIPS_DAMAGE));
+        });
         let (welcome, wall_ms) = link.exchange(deadline, |input| {
             let Some(reply) = ReplyFrame::take(input)? else { return Ok(None) };
             Ok(Some((Welcome::from_wire(reply.result?).ok_or_else(Error::malformed)?, reply.wall_ms)))

@@ -37,7 +37,7 @@ use crate::engine::replication::ReadLevel;
 use crate::engine::runtime::{Executor, LocalFuture};
 use crate::engine::wire::Wire;
 use crate::engine::{Client, Durability, Engine, KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
-use crate::protocol::{FRAME_BYTES_MAX, Hello, NODES_NOTICE, VERSION, Welcome, take_frame};
+use crate::protocol::{FRAME_BYTES_MAX, Hello, NODES_NOTICE, SKIPS_DAMAGE, VERSION, Welcome, take_frame};
 use crate::status::corering_status::*;
 use crate::{Error, Result};
 
@@ -285,10 +285,18 @@ async fn receive_hello(session: &Session) -> Option<Hello> {
     loop {
         input = receive(session, input).await?;
         let Some(frame) = take_frame(&mut &input[..], HELLO_BYTES_MAX).ok()? else { continue };
-        if frame.starts_with(&VERSION.to_le_bytes()) {
-            return Hello::from_wire(frame);
-        }
-        let message = format!("the database's process speaks only version {VERSION} of the protocol");
+        let message = if frame.starts_with(&VERSION.to_le_bytes()) {
+            let Some(hello) = Hello::from_wire(frame) else {
+                return Hello::from_wire(frame.strip_suffix(&[SKIPS_DAMAGE])?);
+            };
+            if session.host.kind() != HostKind::SharedDirectory || !session.client.skips_damaged_blocks() {
+                return Some(hello);
+            }
+            "the directory's owner omits the keys of damaged blocks: close it, or set skip_damaged_blocks here too"
+                .to_owned()
+        } else {
+            format!("the database's process speaks only version {VERSION} of the protocol")
+        };
         session.reply(1, Err(Error::new(CORERING_ERROR_INCOMPATIBLE, message)));
         session.host.send(session.output.take()).await.ok()?;
         input.clear();
