@@ -52,9 +52,9 @@ pub enum Message {
     },
     /// For [`Environment::on_notice`](crate::Environment::on_notice) at the root group's leader.
     Notice(Vec<u8>),
-    /// The sender can open no connection to this node, but to `reached` others. Older releases ignore it.
+    /// The sender can open no connection to this node; see `reachability.rs`. Older releases ignore it.
     CannotConnect {
-        reached: u16,
+        rank: u16,
     },
 }
 
@@ -152,7 +152,7 @@ pub enum StreamEvent {
 wire_enums! {
     Message {
         0 => Report(report), 1 => Call { id, group, call }, 2 => Reply { id, result }, 3 => Stream { id, event },
-        4 => Notice(bytes), 5 => Obstacles(obstacles), 6 => CannotConnect { reached },
+        4 => Notice(bytes), 5 => Obstacles(obstacles), 6 => CannotConnect { rank },
     }
     Call {
         0 => IsRemoved(replica), 1 => Snapshot, 2 => Sessions { wanted, guests },

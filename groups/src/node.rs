@@ -253,7 +253,7 @@ impl Groups {
             Message::Reply { id, result } => self.calls.complete(id, result),
             Message::Stream { id, event } => self.on_stream_event(from, id, event),
             Message::Notice(bytes) => self.env.on_notice(&bytes),
-            Message::CannotConnect { reached } => _ = self.reachability.lock().insert(from, (reached, self.now_ns())),
+            Message::CannotConnect { rank } => _ = self.reachability.lock().insert(from, (rank, self.now_ns())),
         }
     }
 

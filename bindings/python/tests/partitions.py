@@ -59,7 +59,7 @@ class Network(contextlib.ExitStack):
     def machine(self, number: int) -> tuple[str, ...]:
         holder = self.spawn("unshare", "--net", "sh", "-c", "echo; exec sleep 3600")
         assert holder.stdout is not None and holder.stdout.readline()
-        ip(f"link add port{self.first + number} up master hub type veth peer name eth0 netns {holder.pid}")
+        ip(f"link add port{self.first + number} up mtu 9000 master hub type veth peer name eth0 mtu 9000 netns {holder.pid}")
         enter = self.wrappers[number] = ("nsenter", "--net", "--target", str(holder.pid))
         ip("link set lo up", "link set eth0 up", f"address add {self.host(number)}/24 dev eth0", wrapper=enter)
         return enter
@@ -99,7 +99,7 @@ SYN = "tcp flags & (syn|ack) == syn"
 
 
 @pytest.mark.parametrize("is_grown", [False, True])
-@pytest.mark.parametrize(("packets", "links"), [(SYN, 1), (SYN, 2), (SYN, 3), ("meta length > 1400", 1), ("meta length > 1400", 2)])
+@pytest.mark.parametrize(("packets", "links"), [(SYN, 1), (SYN, 2), (SYN, 3), ("meta length > 8950", 1), ("meta length > 8950", 2)])
 def test_leaders_avoid_links_that_open_no_new_connections(tmp_path: Path, is_grown: bool, packets: str, links: int) -> None:
     with Network(100 + 3 * links + 20 * is_grown + 40 * (packets == SYN)) as network:
         nodes = network.enter_context(cluster(tmp_path, network.node))

@@ -31,12 +31,19 @@ pub struct PeerLinks {
     missed: NodesSince,
     /// The nodes that the peer reaches although this node cannot.
     reached: NodesSince,
+    updated_at: Option<Instant>,
 }
 
 impl PeerLinks {
     pub fn update(&mut self, unreachable_there: &[NodeId], unreachable_here: &[NodeId], now: Instant) {
         self.missed.update(unreachable_there, unreachable_here, now);
         self.reached.update(unreachable_here, unreachable_there, now);
+        self.updated_at = Some(now);
+    }
+
+    /// Whether a health check has lately succeeded, in either direction.
+    pub fn is_current(&self, now: Instant) -> bool {
+        self.updated_at.is_some_and(|at| now < at + BROKEN_AFTER)
     }
 }
 
@@ -69,8 +76,14 @@ pub fn unconnectable(own: NodeId, peers: &BTreeMap<NodeId, PeerLinks>, now: Inst
     cannot_connect(own, peers, now).into_iter().chain(cut_off(peers, now)).collect()
 }
 
+/// Ranks how well a node is connected: by whether it forms a quorum with those that it reaches, then by their number.
+pub fn rank(own: Option<NodeId>, reached: &[NodeId], voters: &[NodeId]) -> u16 {
+    let votes = voters.iter().filter(|voter| own == Some(**voter) || reached.contains(voter)).count();
+    u16::from(2 * votes > voters.len()) << 15 | reached.len() as u16
+}
+
 /// The peers that have fewer broken links than the leader, and so could serve the clients of more nodes.
-/// The best comes first. `peers` are those that the leader reaches.
+/// The best comes first. `peers` are those whose links are current.
 pub fn better_leaders(leader: NodeId, peers: &BTreeMap<NodeId, PeerLinks>, now: Instant) -> Vec<NodeId> {
     let cut_off = cut_off(peers, now);
     let failing = cannot_connect(leader, peers, now);
@@ -82,7 +95,8 @@ pub fn better_leaders(leader: NodeId, peers: &BTreeMap<NodeId, PeerLinks>, now: 
         ends.extend(peers.iter().filter(|(_, other)| other.missed.0.contains_key(peer)).map(|(node, _)| node));
         (ends.len(), *peer)
     };
-    let better = BTreeSet::from_iter(peers.iter().map(count).filter(|(count, _)| *count < own_count));
+    let reached = peers.iter().filter(|(peer, links)| !links.reached.0.contains_key(peer));
+    let better = BTreeSet::from_iter(reached.map(count).filter(|(count, _)| *count < own_count));
     better.into_iter().map(|(_, peer)| peer).collect()
 }
 
@@ -133,6 +147,13 @@ mod tests {
     }
 
     #[test]
+    fn a_quorum_ranks_above_any_number_of_learners() {
+        let nodes = [0, 1, 2, 3, 4].map(NodeId);
+        let ranks = [3..3, 3..5, 2..3, 2..4].map(|reached| rank(Some(nodes[0]), &nodes[reached], &nodes[..3]));
+        assert!(ranks.is_sorted_by(|lower, higher| lower < higher), "{ranks:?}");
+    }
+
+    #[test]
     fn a_leader_at_a_broken_link_makes_way_only_for_a_node_at_fewer() {
         let (start, [leader, one, two, three, four]) = (Instant::now(), [0, 1, 2, 3, 4].map(NodeId));
         for (case, unreachable_here, reports, better) in [
@@ -143,6 +164,8 @@ mod tests {
             ("to the leader", vec![], vec![(one, vec![leader]), (two, vec![])], vec![two]),
             ("a closed port", vec![], vec![(one, vec![leader]), (two, vec![leader])], vec![one, two]),
             ("to all", vec![], vec![(one, vec![leader, two]), (two, vec![])], vec![]),
+            ("in a ring", vec![one], vec![(one, vec![two]), (two, vec![leader])], vec![]),
+            ("from the leader to all", vec![one, two], vec![(one, vec![]), (two, vec![])], vec![]),
             ("at every node", vec![three, four], vec![(one, vec![three]), (two, vec![four])], vec![one, two]),
             ("the fewest first", vec![three, four], vec![(one, vec![three]), (two, vec![])], vec![two, one]),
         ] {

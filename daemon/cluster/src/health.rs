@@ -4,6 +4,7 @@
 //! and a leader's members. It notifies a node of its removal, and it finds out why a node is unreachable.
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
+use std::net::TcpStream;
 use std::time::Instant;
 
 use corering_engine::raft::{FeatureLevel, LogIndex, Member, RaftGroup as _, ReplicaId};
@@ -25,6 +26,16 @@ use super::tls::Fingerprint;
 
 /// The leader's commit index, and each member's replica id, node, vote and place among the other nodes.
 type ListedMembers = (u64, Vec<(u64, u16, bool, Option<usize>)>);
+
+/// The largest jumbo frames in common use. Loopback has larger packets, and drops none.
+const PACKET_BYTES_MAX: u32 = 9216;
+
+/// Pads a message to a whole packet, so that a check fails on a path that drops those.
+pub(super) fn fill_packet(mut message: Value, socket: &TcpStream) -> Value {
+    let packet = socket2::SockRef::from(socket).tcp_mss().ok().filter(|bytes| *bytes <= PACKET_BYTES_MAX).unwrap_or(0);
+    message["padding"] = " ".repeat((packet as usize).saturating_sub(message.to_string().len())).into();
+    message
+}
 
 fn health_message(node: &Node, to: &Fingerprint) -> Value {
     let mut message = node.peers.greeting(to);
@@ -172,7 +183,7 @@ pub(super) fn check_all(node: &Node) {
 
 fn exchange(node: &Node, other: &NodeInfo) -> io::Result<()> {
     let (mut stream, key) = (node.peers.reach(other)?, &other.key);
-    let request = health_message(node, key);
+    let request = fill_packet(health_message(node, key), stream.get_ref());
     // The node may have been removed during the handshake, and must not get the new secret.
     if node.peers.removals().contains(key) {
         return Ok(());

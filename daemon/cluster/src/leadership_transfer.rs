@@ -47,7 +47,10 @@ pub(super) fn successor_at_broken_link(
     better_connected: &[NodeId],
 ) -> Option<ReplicaId> {
     let own = members::own_member(status).filter(|own| status.leader == Some(own.id) && !node.groups.is_grown())?;
-    let better = broken_links::better_leaders(own.node, &node.reached_peers(), Instant::now());
+    let (others, now) = (node.peers.others().into_iter(), Instant::now());
+    let peers = others.filter_map(|(number, info)| Some((number?, node.peers.peer(&info.key).links)));
+    let better =
+        broken_links::better_leaders(own.node, &peers.filter(|(_, links)| links.is_current(now)).collect(), now);
     let is_ready = |member: &Member| node.groups.root.unready(status).iter().all(|(id, _)| *id != member.id);
     let mut able =
         better.iter().chain(better_connected).filter_map(|peer| candidates(node, status).find(|it| it.node == *peer));

@@ -114,7 +114,10 @@ fn handle_request(
             node.links.accept(from, stream.sock, Box::new(TlsDecryptor(stream.conn)));
             Ok(())
         }
-        Some("health") => protocol::write_message(&mut stream, &health::handle_check(node, key, request)),
+        Some("health") => {
+            let reply = health::fill_packet(health::handle_check(node, key, request), stream.get_ref());
+            protocol::write_message(&mut stream, &reply)
+        }
         Some("forward" | "move" | "fault" | "admin" | "shutdown" | "replicas") if !node.peers.trusts(key, request) => {
             refuse(&mut stream, NOT_A_MEMBER)
         }

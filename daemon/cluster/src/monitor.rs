@@ -13,7 +13,7 @@ use corering_exec::exit::Failure;
 use corering_groups::GroupId;
 
 use super::access::Protection;
-use super::broken_links::{BROKEN_AFTER, NodesSince, unconnectable};
+use super::broken_links::{BROKEN_AFTER, NodesSince, rank, unconnectable};
 use super::node::Node;
 use super::node_info::NodeInfo;
 use super::tls::Fingerprint;
@@ -89,7 +89,7 @@ struct ClusterMonitor {
     last_warnings: BTreeMap<ProblemKind, Instant>,
     last_transfer: Option<Instant>,
     last_cannot_connect: Instant,
-    /// The nodes that only older connections link to this one, and that can connect to more nodes than it.
+    /// The nodes that only older connections link to this one, and that have a higher [`rank`].
     better_connected: NodesSince,
     leader: Option<(NodeId, Term)>,
     /// When the leader was lost, and whether that was logged.
@@ -192,22 +192,23 @@ impl ClusterMonitor {
     }
 
     /// Health checks need new connections, so they tell nothing about the nodes to which those fail.
-    fn find_better_connected(&mut self) -> Vec<NodeId> {
+    fn find_better_connected(&mut self, status: &RaftStatus) -> Vec<NodeId> {
         let (groups, reached) = (&self.node.groups, Vec::from_iter(self.node.reached_peers().into_keys()));
-        let (count, now) = (reached.len() as u16, Instant::now());
+        let voters = Vec::from_iter(status.members.iter().filter(|it| it.is_voter).map(|it| it.node));
+        let (rank, now) = (rank(groups.own_node(), &reached, &voters), Instant::now());
         // Release 0.1.0 knows only Raft's frames.
         if now >= self.last_cannot_connect + CHECK_INTERVAL
             && self.node.root_group.feature_level() > FeatureLevel::RELEASE_0_1
         {
             self.last_cannot_connect = now;
-            health::unreachable_nodes(&self.node).into_iter().for_each(|node| groups.send_cannot_connect(node, count));
+            health::unreachable_nodes(&self.node).into_iter().for_each(|node| groups.send_cannot_connect(node, rank));
         }
-        self.better_connected.update(&groups.better_connected(count), &reached, now);
+        self.better_connected.update(&groups.better_connected(rank), &reached, now);
         self.better_connected.lasting(now).collect()
     }
 
     fn leave_broken_link(&mut self, status: &RaftStatus) {
-        let (better_connected, groups) = (self.find_better_connected(), &self.node.groups);
+        let (better_connected, groups) = (self.find_better_connected(status), &self.node.groups);
         if let Some(own) = groups.own_node() {
             let mut failing = unconnectable(own, &self.node.reached_peers(), Instant::now());
             failing.extend(&better_connected);
