@@ -88,7 +88,8 @@ pub fn better_leaders(leader: NodeId, peers: &BTreeMap<NodeId, PeerLinks>, now: 
     let cut_off = cut_off(peers, now);
     let failing = cannot_connect(leader, peers, now);
     let is_closed = failing == [leader];
-    let own_count = cut_off.len() + if is_closed { peers.len() } else { failing.len() };
+    let failing = peers.keys().filter(|peer| is_closed || failing.contains(peer));
+    let own_count = BTreeSet::from_iter(failing.chain(&cut_off)).len();
     let count = |(peer, links): (&NodeId, &PeerLinks)| {
         let mut ends = BTreeSet::from_iter(links.missed.0.keys().filter(|node| **node != leader || !is_closed));
         ends.extend(cut_off.iter().filter(|node| !links.reached.0.contains_key(node)));
@@ -151,6 +152,29 @@ mod tests {
         let nodes = [0, 1, 2, 3, 4].map(NodeId);
         let ranks = [3..3, 3..5, 2..3, 2..4].map(|reached| rank(Some(nodes[0]), &nodes[reached], &nodes[..3]));
         assert!(ranks.is_sorted_by(|lower, higher| lower < higher), "{ranks:?}");
+    }
+
+    #[test]
+    fn transfers_among_three_nodes_end_whichever_checks_fail() {
+        const SUCCEEDS: u32 = 0;
+        // The third outcome is that only the reply is lost.
+        const DOES_NOT_ARRIVE: u32 = 1;
+        let (start, nodes) = (Instant::now(), [0, 1, 2].map(NodeId));
+        let others = |own: NodeId| nodes.into_iter().filter(move |node| *node != own);
+        for case in 0..3_u32.pow(6) {
+            let check = |from: NodeId, to: NodeId| case / 3_u32.pow((2 * from.0 + (to.0 + 2 - from.0) % 3).into()) % 3;
+            let unreachable = |own| Vec::from_iter(others(own).filter(|node| check(own, *node) != SUCCEEDS));
+            let successor = |&leader: &NodeId| {
+                let mut peers = BTreeMap::<NodeId, PeerLinks>::new();
+                for peer in
+                    others(leader).filter(|it| check(leader, *it) == SUCCEEDS || check(*it, leader) != DOES_NOT_ARRIVE)
+                {
+                    peers.entry(peer).or_default().update(&unreachable(peer), &unreachable(leader), start);
+                }
+                better_leaders(leader, &peers, start + BROKEN_AFTER).first().copied()
+            };
+            assert_eq!(std::iter::successors(Some(nodes[0]), successor).nth(3), None, "case {case}");
+        }
     }
 
     #[test]
