@@ -18,6 +18,7 @@ use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame, Send
 use corering_engine::wire::Wire;
 use corering_engine::{SessionId, SessionKey, wire_enums};
 
+use crate::link_table::LinkState;
 use crate::maintenance::Task;
 use crate::report::{NodeReport, Obstacles};
 use crate::{CallError, GroupId, TxnId};
@@ -52,10 +53,8 @@ pub enum Message {
     },
     /// For [`Environment::on_notice`](crate::Environment::on_notice) at the root group's leader.
     Notice(Vec<u8>),
-    /// The sender can open no connection to this node; see `reachability.rs`. Older releases ignore it.
-    CannotConnect {
-        rank: u16,
-    },
+    /// Older releases ignore it.
+    LinkState(LinkState),
 }
 
 /// A request to a group's leader. A duplicate does no harm.
@@ -152,7 +151,7 @@ pub enum StreamEvent {
 wire_enums! {
     Message {
         0 => Report(report), 1 => Call { id, group, call }, 2 => Reply { id, result }, 3 => Stream { id, event },
-        4 => Notice(bytes), 5 => Obstacles(obstacles), 6 => CannotConnect { rank },
+        4 => Notice(bytes), 5 => Obstacles(obstacles), 6 => LinkState(state),
     }
     Call {
         0 => IsRemoved(replica), 1 => Snapshot, 2 => Sessions { wanted, guests },
@@ -181,7 +180,8 @@ impl Frame<'_> {
                 [&[low, high, 0, 0, OF_GROUP, kind], *inner].concat()
             }
             Frame::Message(message) => {
-                let mut out = vec![0, 0, 0, 0, MESSAGE, matches!(message, Message::Report(_)).into()];
+                let may_overtake = matches!(message, Message::Report(_) | Message::LinkState(_));
+                let mut out = vec![0, 0, 0, 0, MESSAGE, may_overtake.into()];
                 message.encode(&mut out);
                 out
             }

@@ -6,7 +6,7 @@ use corering_engine::raft::{Member, RaftGroup as _, RaftStatus, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
 
-use crate::links::Link;
+use crate::link_table::Link;
 use crate::{GroupId, GroupView, Groups, LocalReplica, UNRESPONSIVE_AFTER, Unready, View};
 
 /// A replica resumes writes at three spare log segments, and reports do not deduct its next flush.

@@ -1,84 +1,122 @@
-//! Broken links between running nodes, and the leadership transfers that avoid them.
+//! Exchanges the nodes' link states, and moves leaders away from broken links.
 //!
-//! Guards: each leader decides for itself, because the balancer's orders may not reach it. It makes
-//! way only for a node with fewer broken links, so the transfers come to an end.
+//! Guards: each leader decides for itself, because the balancer's orders may not reach it. The states
+//! use Raft's connections, so a leader has those of all voters to which it could hand over.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use corering_engine::raft::{Member, RaftGroup as _, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
 
 use crate::canary::{Canary, planted};
+use crate::frames::Message;
+use crate::link_table::{Link, LinkState, LinkTable};
 use crate::{GroupId, Groups};
 
-/// In failover timeouts: nodes notice a death or a return at different times, which is no broken link.
-const BROKEN_AFTER: u64 = 4;
+/// In failover timeouts: by how much nodes may differ in noticing that reports end or resume.
+const REPORTS_AGREE: u64 = 4;
 /// In failover timeouts: the pause between two transfers of a group. A node with a slow disk hands it back.
 const TRANSFER_PAUSE: u64 = 20;
-
-pub(crate) type Link = (NodeId, NodeId);
+/// A stopped node's state must expire before failing health checks count as a broken link.
+const INTERVAL_MAX: Duration = Duration::from_millis(400);
+/// In intervals.
+const EXPIRES_AFTER: u64 = 8;
 
 #[derive(Default)]
 pub(crate) struct Links {
-    /// Since when the first node has not heard the second, although some node does.
-    unheard_since_ns: BTreeMap<Link, u64>,
-    /// When this node last gave up a leadership because of them.
+    table: LinkTable,
+    /// What the health checks have found.
+    checked: LinkState,
+    sent: LinkState,
+    due_ns: u64,
+    /// When this node last gave up a leadership because of a broken link.
     transferred_ns: BTreeMap<GroupId, u64>,
 }
 
-/// The number of nodes whose clients `node` could not serve. A link to itself stands for all.
-fn count_cut_off(broken: &[Link], node: NodeId) -> usize {
-    let far_ends = broken.iter().filter_map(|&(one, other)| match node {
-        _ if node == one => Some(other),
-        _ => (node == other).then_some(one),
-    });
-    if broken.contains(&(node, node)) { usize::MAX } else { BTreeSet::from_iter(far_ends).len() }
-}
-
 impl Groups {
-    /// The pairs of running nodes of which the first does not hear the second, as far as this node knows.
+    /// The pairs of running nodes of which the first misses the second, as far as this node knows.
+    /// A node that accepts no connections is paired with itself.
     pub fn broken_links(&self) -> Vec<Link> {
-        let is_lasting = |since_ns: u64| self.now_ns() >= since_ns + BROKEN_AFTER * self.failover_ns();
+        self.links.lock().table.broken(self.now_ns())
+    }
+
+    /// Names the nodes to which this one cannot connect, and those that cannot connect to it.
+    pub fn note_health_checks(&self, unreachable: Vec<NodeId>, missed_by: Vec<NodeId>) {
+        let checked = LinkState { unheard: Vec::new(), unreachable, missed_by };
+        if std::mem::replace(&mut self.links.lock().checked, checked.clone()) != checked {
+            self.changed.set();
+        }
+    }
+
+    pub(crate) fn link_state_interval(&self) -> Duration {
+        INTERVAL_MAX.min(self.config.raft.failover / 2)
+    }
+
+    pub(crate) fn on_link_state(&self, from: NodeId, state: LinkState) {
+        let expires_ns = self.now_ns() + EXPIRES_AFTER * self.link_state_interval().as_nanos() as u64;
+        self.links.lock().table.record(from, state, expires_ns);
+        if !self.is_grown() {
+            self.changed.set();
+        }
+    }
+
+    /// Sends this node's state if it has changed, and regularly while any node has trouble. Returns whether one has.
+    pub(crate) fn exchange_link_states(&self, members: &[Member]) -> bool {
+        let Some(own) = self.own_node() else { return false };
+        let (mut nodes, now_ns) = (Vec::from_iter(members.iter().map(|member| member.node)), self.now_ns());
+        // A node that is being rebuilt is listed twice.
+        nodes.sort_unstable();
+        nodes.dedup();
+        let peers = nodes.iter().copied().filter(|node| *node != own);
+        let is_unheard = |node: &NodeId| self.is_grown() && !self.is_reporting(&self.view.lock(), *node);
+        let unheard = peers.clone().filter(is_unheard).collect();
+
+        let mut links = self.links.lock();
+        links.table.retain(&nodes, now_ns);
+        let misses_own = |node: &NodeId| links.checked.missed_by.contains(node) || links.table.misses((*node, own));
+        let missed_by = peers.clone().filter(misses_own).collect();
+        let state = LinkState { unheard, unreachable: links.checked.unreachable.clone(), missed_by };
+        links.table.record(own, state.clone(), u64::MAX);
+        links.table.update_timers(now_ns, REPORTS_AGREE * self.failover_ns());
+        let has_trouble = links.table.has_trouble();
+        if state != links.sent || has_trouble && now_ns >= links.due_ns {
+            (links.sent, links.due_ns) = (state.clone(), now_ns + self.link_state_interval().as_nanos() as u64);
+            drop(links);
+            peers.for_each(|node| self.send(node, Message::LinkState(state.clone())));
+        }
+        has_trouble
+    }
+
+    /// At a group's leader: the better connected voter to which it must now hand over.
+    pub fn successor_at_broken_link(&self, group: GroupId, can_lead: impl Fn(&Member) -> bool) -> Option<ReplicaId> {
+        let (own, now_ns) = (self.own_node()?, self.now_ns());
         let links = self.links.lock();
-        links.unheard_since_ns.iter().filter(|(_, since_ns)| is_lasting(**since_ns)).map(|(link, _)| *link).collect()
-    }
-
-    pub(crate) fn note_unheard_nodes(&self) {
-        let unheard = Vec::from_iter(self.view.lock().unheard_links());
-        let since_ns = &mut self.links.lock().unheard_since_ns;
-        let since = |link: Link| (link, since_ns.get(&link).copied().unwrap_or(self.now_ns()));
-        *since_ns = unheard.into_iter().map(since).collect();
-    }
-
-    /// At a group's leader: the voter to which it must now hand over, because that has fewer broken links.
-    pub(crate) fn successor_at_broken_link(
-        &self,
-        group: GroupId,
-        is_caught_up: impl Fn(&Member) -> bool,
-    ) -> Option<ReplicaId> {
-        let broken = self.broken_links();
-        let own = count_cut_off(&broken, self.own_node()?);
-        let is_recent = |at_ns: &u64| self.now_ns() < at_ns + TRANSFER_PAUSE * self.failover_ns();
-        if own == 0 || self.links.lock().transferred_ns.get(&group).is_some_and(is_recent) {
+        let is_recent = |at_ns: &u64| now_ns < at_ns + TRANSFER_PAUSE * self.failover_ns();
+        if !links.table.is_at_broken_link(own, now_ns) || links.transferred_ns.get(&group).is_some_and(is_recent) {
             return None;
         }
+        drop(links);
         let (replica, view, nodes) = (self.replica(group)?, self.view(), self.root.raft.status().members);
         let status = replica.raft.status();
         let unready = replica.unready(&status);
         let may_lead = |member: &&Member| {
-            member.is_voter
-                && is_caught_up(member)
-                && self.is_reporting(&view, member.node)
+            can_lead(member)
                 && unready.iter().all(|(id, _)| *id != member.id)
                 && nodes.iter().any(|it| it.node == member.node && self.env.may_hold_data(it))
         };
+        let voters = status.members.iter().filter(|member| member.is_voter);
+        let voting_nodes = Vec::from_iter(voters.clone().map(|member| member.node));
+        let rank = |node| self.links.lock().table.rank(node, &voting_nodes);
         let led = |node| view.groups.values().filter(|group| group.leader == Some(node)).count();
-        let ranked =
-            status.members.iter().filter(may_lead).map(|it| (count_cut_off(&broken, it.node), led(it.node), it.id));
-        let (.., successor) =
-            ranked.min().filter(|(cut_off, ..)| *cut_off < own && !planted(Canary::LeadAtBrokenLink))?;
-        self.links.lock().transferred_ns.insert(group, self.now_ns());
-        tracing::warn!("transferring the leadership of group {group}, because a link of this node is broken");
-        Some(successor)
+        let best = voters.filter(may_lead).max_by_key(|it| (rank(it.node), Reverse((led(it.node), it.id))))?;
+        if rank(best.node) <= rank(own) || planted(Canary::LeadAtBrokenLink) {
+            return None;
+        }
+        self.links.lock().transferred_ns.insert(group, now_ns);
+        let of_group = if self.is_grown() { format!(" of group {group}") } else { String::new() };
+        tracing::warn!("transferring the leadership{of_group}, because a link of this node is broken");
+        Some(best.id)
     }
 }

@@ -1,6 +1,6 @@
 //! One node's part in a cluster with groups: it routes frames, sends reports and keeps the view.
 //!
-//! Guards: until the cluster has grown, it sends nothing and runs no timer.
+//! Guards: until the cluster has grown, it sends nothing and runs no timer while all nodes reach each other.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -101,8 +101,6 @@ pub struct Groups {
     pub(crate) hosted: Mutex<BTreeMap<GroupId, Hosted>>,
     pub(crate) balancer: Mutex<Balancer>,
     pub(crate) links: Mutex<Links>,
-    cannot_connect: Mutex<Vec<NodeId>>,
-    pub(crate) reachability: Mutex<crate::reachability::Reachability>,
     pub(crate) backups: Mutex<BackupStats>,
     pub(crate) calls: PendingCalls,
     pub(crate) streams: Streams,
@@ -137,8 +135,6 @@ impl Groups {
             slot_map: ArcSwap::default(),
             balancer: Mutex::default(),
             links: Mutex::default(),
-            cannot_connect: Mutex::default(),
-            reachability: Mutex::default(),
             backups: Mutex::default(),
             streams: Streams::default(),
             changed: Event::default(),
@@ -253,7 +249,7 @@ impl Groups {
             Message::Reply { id, result } => self.calls.complete(id, result),
             Message::Stream { id, event } => self.on_stream_event(from, id, event),
             Message::Notice(bytes) => self.env.on_notice(&bytes),
-            Message::CannotConnect { rank } => _ = self.reachability.lock().insert(from, (rank, self.now_ns())),
+            Message::LinkState(state) => self.on_link_state(from, state),
         }
     }
 
@@ -293,7 +289,11 @@ impl Groups {
     /// Starts replicas, balances and reports, until it is dropped.
     pub async fn run(self: Arc<Self>, executor: Rc<dyn Executor>) {
         while !self.is_grown() {
-            self.changed.wait().await;
+            if self.exchange_link_states(&self.root.raft.status().members) {
+                or(self.changed.wait(), executor.sleep(self.link_state_interval())).await;
+            } else {
+                self.changed.wait().await;
+            }
         }
         let mut sent =
             NodeReport { run: self.root.host.random_u64(), zone: self.config.zone.clone(), ..NodeReport::default() };
@@ -302,7 +302,7 @@ impl Groups {
             self.start_replicas();
             let members = self.root.raft.status().members;
             self.forget_absent_nodes(&members);
-            self.note_unheard_nodes();
+            self.exchange_link_states(&members);
             if self.root.leader().is_some() {
                 self.balance();
             } else {
@@ -320,10 +320,8 @@ impl Groups {
                 policy: self.own_policy(),
                 ..sent
             };
-            let obstacles = self.own_obstacles(&members);
-            // An empty list tells a node that misses another that this one hears it.
-            let is_of_interest = obstacles != Obstacles::default() || self.view.lock().is_any_node_unheard();
-            if obstacles != sent_obstacles || is_of_interest && self.now_ns() >= due_ns {
+            let obstacles = self.own_obstacles();
+            if obstacles != sent_obstacles || obstacles != Obstacles::default() && self.now_ns() >= due_ns {
                 members.iter().for_each(|member| self.send(member.node, Message::Obstacles(obstacles.clone())));
                 sent_obstacles = obstacles;
             }
@@ -331,25 +329,14 @@ impl Groups {
                 members.iter().for_each(|member| self.send(member.node, Message::Report(report.clone())));
                 (sent, due_ns) = (report, self.now_ns() + self.failover_ns() / 2);
             }
-            or(self.changed.wait(), executor.sleep(self.tick())).await;
+            or(self.changed.wait(), executor.sleep(self.tick().min(self.link_state_interval()))).await;
         }
     }
 
-    /// Names the running nodes to or from which no connection can be opened, or this one if it accepts none.
-    /// They count as unheard, although their reports may still arrive over older connections.
-    pub fn note_cannot_connect(&self, nodes: Vec<NodeId>) {
-        *self.cannot_connect.lock() = nodes;
-    }
-
-    fn own_obstacles(&self, members: &[Member]) -> Obstacles {
+    fn own_obstacles(&self) -> Obstacles {
         let leaders = self.replicas().into_iter().filter_map(|replica| replica.leader());
         let refusals = leaders.filter_map(|leader| leader.client.slots().zip(leader.split_refusal.lock().clone()));
-        let split_refusals = refusals.collect();
-        let failing = self.cannot_connect.lock().clone();
-        let view = self.view.lock();
-        let is_unheard = |node: &NodeId| !self.is_reporting(&view, *node) || failing.contains(node);
-        let unheard = members.iter().map(|member| member.node).filter(is_unheard);
-        Obstacles { split_refusals, unheard: unheard.collect() }
+        Obstacles { split_refusals: refusals.collect() }
     }
 
     fn forget_absent_nodes(&self, members: &[Member]) {

@@ -33,8 +33,6 @@ pub struct NodeReport {
 pub struct Obstacles {
     /// The groups that this node leads and that refuse to split, with the reasons.
     pub split_refusals: Vec<(SlotRange, String)>,
-    /// The nodes whose reports do not arrive.
-    pub unheard: Vec<NodeId>,
 }
 
 /// The settings that should be equal on all nodes.
@@ -138,7 +136,7 @@ wire_structs! {
     GroupId { 0 }
     Move { group, from, to }
     NodeReport { run, sequence, zone, replicas, transfers, orders, spare_bytes, policy }
-    Obstacles { split_refusals, unheard }
+    Obstacles { split_refusals }
     Policy { replicas, groups_per_node, rebuild_after }
     ReplicaReport { slots, term, is_established, is_pure, is_split_blocked, table_bytes, commands, leads }
     Membership { voters, learners, unready }

@@ -74,17 +74,6 @@ impl View {
         obstacles.split_refusals.iter().find(|(of, _)| *of == slots).map(|(_, reason)| reason.as_str())
     }
 
-    pub(crate) fn is_any_node_unheard(&self) -> bool {
-        self.obstacles.values().any(|(obstacles, _)| !obstacles.unheard.is_empty())
-    }
-
-    /// The pairs of nodes of which the first does not hear the second, although some node does.
-    pub(crate) fn unheard_links(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
-        let is_heard = |node: NodeId| self.obstacles.values().any(|(it, _)| !it.unheard.contains(&node));
-        let links = self.obstacles.iter().flat_map(|(node, (it, _))| it.unheard.iter().map(|other| (*node, *other)));
-        links.filter(move |(_, other)| is_heard(*other))
-    }
-
     /// What a node last reported about its replica of a group.
     pub fn replica(&self, node: NodeId, group: GroupId) -> Option<&ReplicaReport> {
         self.nodes.get(&node)?.0.replicas.iter().find(|replica| GroupId::of(replica.slots) == group)

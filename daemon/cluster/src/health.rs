@@ -5,7 +5,7 @@
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use corering_engine::raft::{FeatureLevel, LogIndex, Member, RaftGroup as _, ReplicaId};
 use corering_engine::runtime::net::connect;
@@ -29,6 +29,9 @@ type ListedMembers = (u64, Vec<(u64, u16, bool, Option<usize>)>);
 
 /// The largest jumbo frames in common use. Loopback has larger packets, and drops none.
 const PACKET_BYTES_MAX: u32 = 9216;
+
+/// A node that can connect sends several checks in this time.
+const CHECK_OVERDUE: Duration = Duration::from_secs(3);
 
 /// Pads a message to a whole packet, so that a check fails on a path that drops those.
 pub(super) fn fill_packet(mut message: Value, socket: &TcpStream) -> Value {
@@ -77,12 +80,25 @@ fn record_members(node: &Node, message: &Value) {
     node.root_group.note_members(LogIndex(commit_index), members.collect());
 }
 
-pub(super) fn unreachable_nodes(node: &Node) -> Vec<NodeId> {
+fn unreachable_nodes(node: &Node) -> Vec<NodeId> {
     let others = node.peers.others().into_iter();
     others
         .filter(|(_, info)| node.peers.peer(&info.key).unreachable.is_some())
         .filter_map(|(number, _)| number)
         .collect()
+}
+
+/// Passes the results of the checks in both directions to the link table.
+pub(super) fn publish_results(node: &Node) {
+    // Release 0.1.0 knows only Raft's frames.
+    if node.root_group.feature_level() > FeatureLevel::RELEASE_0_1 {
+        let missed_by = node.peers.others().into_iter().filter_map(|(number, info)| {
+            let peer = node.peers.peer(&info.key);
+            let is_silent = peer.unreachable.is_some() && peer.checked_at.is_none_or(|at| at.elapsed() > CHECK_OVERDUE);
+            number.filter(|_| is_silent || peer.misses_this_node)
+        });
+        node.groups.note_health_checks(unreachable_nodes(node), missed_by.collect());
+    }
 }
 
 /// Warnings for the status of a cluster with one group. With several, the nodes' reports have their settings.
@@ -117,10 +133,9 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| peer.disk_fault = message["disk_fault"].as_str().map(str::to_owned));
     peers.update_peer(from, |peer| peer.replicas = message["replicas"].as_u64());
     // Older releases send no such list.
-    if let Ok(there) = serde_json::from_value::<Vec<u16>>(message["unreachable"].clone()) {
-        let (there, here) = (Vec::from_iter(there.into_iter().map(NodeId)), unreachable_nodes(node));
-        peers.update_peer(from, |peer| peer.links.update(&there, &here, Instant::now()));
-    }
+    let missed = serde_json::from_value::<Vec<u16>>(message["unreachable"].clone()).unwrap_or_default();
+    let is_missed = node.groups.own_node().is_some_and(|own| missed.contains(&own.0));
+    peers.update_peer(from, |peer| (peer.misses_this_node, peer.checked_at) = (is_missed, Some(Instant::now())));
     let seen = message["others"].as_array().into_iter().flatten().filter_map(NodeInfo::from_json);
     let known = peers.others();
     for seen in seen.filter(|seen| {

@@ -6,14 +6,14 @@
 
 use std::cmp::Reverse;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use corering_engine::raft::{Member, RaftGroup as _, RaftStatus, ReplicaId};
-use corering_engine::runtime::peers::NodeId;
+use corering_groups::GroupId;
 
+use super::members;
 use super::node::Node;
 use super::node_info::is_drained;
-use super::{broken_links, members};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 pub const ALREADY_THE_LEADER: &str = "that node is already the leader";
@@ -40,21 +40,16 @@ pub fn best_successor<'a>(node: &Node, status: &'a RaftStatus) -> Option<&'a Mem
     })
 }
 
-/// A voter that the clients of more nodes can reach, if this node leads the only group.
-pub(super) fn successor_at_broken_link(
-    node: &Node,
-    status: &RaftStatus,
-    better_connected: &[NodeId],
-) -> Option<ReplicaId> {
-    let own = members::own_member(status).filter(|own| status.leader == Some(own.id) && !node.groups.is_grown())?;
-    let (others, now) = (node.peers.others().into_iter(), Instant::now());
-    let peers = others.filter_map(|(number, info)| Some((number?, node.peers.peer(&info.key).links)));
-    let better =
-        broken_links::better_leaders(own.node, &peers.filter(|(_, links)| links.is_current(now)).collect(), now);
-    let is_ready = |member: &Member| node.groups.root.unready(status).iter().all(|(id, _)| *id != member.id);
-    let mut able =
-        better.iter().chain(better_connected).filter_map(|peer| candidates(node, status).find(|it| it.node == *peer));
-    able.find(|member| !is_drained(member) && is_ready(member)).map(|member| member.id)
+/// Hands over to a better connected voter, if this node leads the only group. Several groups do so themselves.
+pub(super) fn leave_broken_link(node: &Arc<Node>, status: &RaftStatus) {
+    let is_candidate = |member: &Member| candidates(node, status).any(|it| it.id == member.id);
+    if status.leader == Some(status.id)
+        && !node.groups.is_grown()
+        && let Some(successor) = node.groups.successor_at_broken_link(GroupId::ROOT, is_candidate)
+        && let Err(error) = start(node, successor)
+    {
+        tracing::warn!("{error}");
+    }
 }
 
 /// Starts a leadership transfer to the named node.

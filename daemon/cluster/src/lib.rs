@@ -9,7 +9,6 @@
 #![deny(unsafe_code)]
 
 pub mod access;
-mod broken_links;
 pub mod catalog;
 pub mod chaos;
 mod chunks;

@@ -6,14 +6,13 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use corering_engine::raft::{FeatureLevel, RaftGroup as _, RaftStatus, Term};
+use corering_engine::raft::{RaftGroup as _, RaftStatus, Term};
 use corering_engine::runtime::peers::NodeId;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 use corering_groups::GroupId;
 
 use super::access::Protection;
-use super::broken_links::{BROKEN_AFTER, NodesSince, rank, unconnectable};
 use super::node::Node;
 use super::node_info::NodeInfo;
 use super::tls::Fingerprint;
@@ -21,8 +20,6 @@ use super::{groups, health, leadership_transfer, members};
 
 const TICK: Duration = Duration::from_millis(100);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The log suppresses a warning that differs only in its numbers from one of the last ten seconds.
-const WARNING_GAP: Duration = Duration::from_secs(11);
 const SLOW_VOTERS: &str = "all nodes respond, so elections may be timing out: look for overloaded machines or slow disks, or raise the setting failover";
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -86,11 +83,6 @@ struct ClusterMonitor {
     /// The latest check of each node. The key `None` is for the seeds.
     checks: HashMap<Option<Fingerprint>, (Instant, JoinHandle<()>)>,
     problems: BTreeMap<(NodeId, ProblemKind), Instant>,
-    last_warnings: BTreeMap<ProblemKind, Instant>,
-    last_transfer: Option<Instant>,
-    last_cannot_connect: Instant,
-    /// The nodes that only older connections link to this one, and that have a higher [`rank`].
-    better_connected: NodesSince,
     leader: Option<(NodeId, Term)>,
     /// When the leader was lost, and whether that was logged.
     leaderless: Option<(Instant, bool)>,
@@ -110,10 +102,6 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
         seed,
         checks: HashMap::new(),
         problems: BTreeMap::new(),
-        last_warnings: BTreeMap::new(),
-        last_transfer: None,
-        last_cannot_connect: Instant::now(),
-        better_connected: NodesSince::default(),
         leader: None,
         leaderless: None,
         leaderless_groups: BTreeMap::new(),
@@ -129,7 +117,8 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
             monitor.log_problems(&status);
             monitor.log_leader(&status);
             monitor.log_groups();
-            monitor.leave_broken_link(&status);
+            health::publish_results(&monitor.node);
+            leadership_transfer::leave_broken_link(&monitor.node, &status);
             groups::root_voters::improve(&monitor.node);
             thread::sleep(TICK);
         }
@@ -191,41 +180,6 @@ impl ClusterMonitor {
         }
     }
 
-    /// Health checks need new connections, so they tell nothing about the nodes to which those fail.
-    fn find_better_connected(&mut self, status: &RaftStatus) -> Vec<NodeId> {
-        let (groups, reached) = (&self.node.groups, Vec::from_iter(self.node.reached_peers().into_keys()));
-        let voters = Vec::from_iter(status.members.iter().filter(|it| it.is_voter).map(|it| it.node));
-        let (rank, now) = (rank(groups.own_node(), &reached, &voters), Instant::now());
-        // Release 0.1.0 knows only Raft's frames.
-        if now >= self.last_cannot_connect + CHECK_INTERVAL
-            && self.node.root_group.feature_level() > FeatureLevel::RELEASE_0_1
-        {
-            self.last_cannot_connect = now;
-            health::unreachable_nodes(&self.node).into_iter().for_each(|node| groups.send_cannot_connect(node, rank));
-        }
-        self.better_connected.update(&groups.better_connected(rank), &reached, now);
-        self.better_connected.lasting(now).collect()
-    }
-
-    fn leave_broken_link(&mut self, status: &RaftStatus) {
-        let (better_connected, groups) = (self.find_better_connected(status), &self.node.groups);
-        if let Some(own) = groups.own_node() {
-            let mut failing = unconnectable(own, &self.node.reached_peers(), Instant::now());
-            failing.extend(&better_connected);
-            groups.note_cannot_connect(failing);
-        }
-        if self.last_transfer.is_none_or(|last| last.elapsed() > 2 * BROKEN_AFTER)
-            && let Some(successor) =
-                leadership_transfer::successor_at_broken_link(&self.node, status, &better_connected)
-        {
-            self.last_transfer = Some(Instant::now());
-            match leadership_transfer::start(&self.node, successor) {
-                Ok(()) => tracing::warn!("transferring the leadership, because a link of this node is broken"),
-                Err(error) => tracing::warn!("{error}"),
-            }
-        }
-    }
-
     fn log_members(&mut self, status: &RaftStatus) {
         let current = roles(status);
         for (node, role) in current.iter().filter(|(node, role)| self.members.get(node) != Some(role)) {
@@ -266,16 +220,10 @@ impl ClusterMonitor {
             !is_resolved
         });
         for (problem, text) in current {
-            if self.problems.contains_key(&problem) {
-                continue;
-            }
-            self.problems.insert(problem, Instant::now());
-            if self.last_warnings.get(&problem.1).is_some_and(|last| last.elapsed() < WARNING_GAP) {
-                tracing::info!("{text}");
-            } else {
-                self.last_warnings.insert(problem.1, Instant::now());
-                tracing::warn!("{text}");
-            }
+            self.problems.entry(problem).or_insert_with(|| {
+                tracing::warn!(name: "fault starts", "{text}");
+                Instant::now()
+            });
         }
     }
 
@@ -288,7 +236,7 @@ impl ClusterMonitor {
             let is_due = since.elapsed() > 5 * self.node.failover;
             if is_due && !was_logged {
                 let causes = if group.problems.is_empty() { SLOW_VOTERS.to_owned() } else { group.problems.join("; ") };
-                tracing::warn!(%causes, "group {id} has no leader");
+                tracing::warn!(name: "fault starts", %causes, "group {id} has no leader");
             }
             self.leaderless_groups.insert(id, (since, is_due));
         }
@@ -305,7 +253,7 @@ impl ClusterMonitor {
             {
                 let causes: String = problems(&self.node, status).values().map(|text| format!("; {text}")).collect();
                 let causes = if causes.is_empty() { format!("; {SLOW_VOTERS}") } else { causes };
-                tracing::warn!("the cluster has no leader: {}{causes}", members::describe_quorum(status));
+                tracing::warn!(name: "fault starts", "the cluster has no leader: {}{causes}", members::describe_quorum(status));
             }
             return;
         }

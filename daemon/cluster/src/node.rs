@@ -6,12 +6,12 @@
 //! Leaves to `server/`: the leader's engine, from [`ControlEvent::BecameLeader`] until it reports
 //! the engine [closed](Node::notify_engine_closed).
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use corering_engine::backup::{BackupReport, ClusterBackupOptions};
 use corering_engine::encryption::read_keyring;
@@ -322,18 +322,14 @@ impl Node {
         result.map(drop)
     }
 
-    pub(crate) fn reached_peers(&self) -> BTreeMap<NodeId, super::broken_links::PeerLinks> {
-        let peers = self.peers.others().into_iter().map(|(number, info)| (number, self.peers.peer(&info.key)));
-        let reached = peers.filter(|(_, peer)| peer.unreachable.is_none());
-        reached.filter_map(|(number, peer)| Some((number?, peer.links))).collect()
-    }
-
-    /// Those between other voters that respond.
+    /// Those between other voters that respond, each with its lower node first.
     pub(crate) fn broken_links(&self, status: &RaftStatus) -> Vec<(NodeId, NodeId)> {
         let responds = |member: &&Member| member.id != status.id && !members::is_unresponsive(status, member);
         let voters = status.members.iter().filter(|member| member.is_voter).filter(responds);
-        let links = |member: &Member| Some((member.node, self.peers.peer(&NodeInfo::from_member(member)?.key).links));
-        super::broken_links::between(&voters.filter_map(links).collect(), Instant::now())
+        let is_voter = |node| voters.clone().any(|member| member.node == node);
+        let links = self.groups.broken_links().into_iter().map(|(one, other)| (one.min(other), one.max(other)));
+        let links = links.filter(|&(one, other)| one != other && is_voter(one) && is_voter(other));
+        Vec::from_iter(BTreeSet::from_iter(links))
     }
 
     /// Records that the replica must be rebuilt, and which nodes to ask for the snapshot.
@@ -588,7 +584,7 @@ async fn watch_clock(group: Arc<GroupNode>, executor: Rc<dyn Executor>) {
             continue;
         }
         if is_skewed {
-            tracing::warn!(off_ms, "this machine's clock differs from the other nodes' clocks; keys expire by theirs");
+            tracing::warn!(name: "fault starts", off_ms, "this machine's clock differs from the other nodes' clocks; keys expire by theirs");
         } else {
             tracing::info!("this machine's clock agrees with the other nodes again");
         }

@@ -75,7 +75,10 @@ pub struct PeerState {
     pub run: Option<u64>,
     /// Why the last health check failed.
     pub unreachable: Option<String>,
-    pub(crate) links: super::broken_links::PeerLinks,
+    /// Its health checks of this node fail.
+    pub(crate) misses_this_node: bool,
+    /// When its last health check, or its reply to one, arrived.
+    pub(crate) checked_at: Option<std::time::Instant>,
 }
 
 pub struct PeerDirectory {

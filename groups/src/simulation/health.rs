@@ -58,7 +58,7 @@ fn a_new_node_replaces_every_replica_that_a_full_disk_has_cost_its_vote() {
     });
 }
 
-fn spare_voters(cluster: &Cluster) -> usize {
+pub fn spare_voters(cluster: &Cluster) -> usize {
     cluster.root_leader().unwrap().health(&cluster.view(), &[])[0].spare_voters
 }
 
@@ -108,47 +108,4 @@ fn a_voter_that_has_restarted_counts_only_once_it_has_responded() {
             assert_eq!(spare_voters(cluster), 0);
         });
     });
-}
-
-#[test]
-fn leaders_leave_both_ends_of_a_broken_link_and_return_after_its_repair() {
-    let run = |cluster: &Rc<Cluster>| {
-        cluster.split_into(4);
-        cluster.settle();
-        let root = cluster.root_leader().unwrap();
-        let [middle, one, other] = [0, 1, 2].map(|offset| NodeId((root.own_node().unwrap().0 + offset) % 3));
-        cluster.world.partition(one, other);
-        cluster.world.partition(other, one);
-        cluster.wait_until("all nodes know all leaders", || {
-            let knows_all = |node: &crate::Groups| node.view().groups.values().all(|it| it.leader == Some(middle));
-            cluster.nodes.borrow().values().all(|node| knows_all(node))
-        });
-        cluster.run_for(30 * FAILOVER);
-        assert!(root.broken_links().contains(&(one, other)));
-        assert!(cluster.leaders().iter().all(|(node, _)| *node == middle));
-        cluster.world.heal();
-        cluster.wait_until("even leaders", || {
-            [one, other].iter().all(|node| cluster.leaders().iter().any(|it| it.0 == *node))
-        });
-    };
-    for_each_seed(0..1, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), run));
-}
-
-#[test]
-fn a_node_that_accepts_no_connections_leads_nothing_until_it_does_again() {
-    let run = |cluster: &Rc<Cluster>| {
-        cluster.split_into(4);
-        cluster.settle();
-        let node = cluster.root_leader().unwrap();
-        let closed = node.own_node().unwrap();
-        let leads_data = || cluster.leaders().iter().any(|(node, _)| *node == closed);
-        assert!(leads_data());
-        node.note_cannot_connect(vec![closed]);
-        cluster.run_for(60 * FAILOVER);
-        assert!(!leads_data() && cluster.root_leader().unwrap().own_node() != Some(closed));
-        assert_eq!(spare_voters(cluster), 0);
-        node.note_cannot_connect(Vec::new());
-        cluster.wait_until("it leads again", leads_data);
-    };
-    for_each_seed(0..1, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), run));
 }

@@ -8,6 +8,7 @@ mod costs;
 mod drafts;
 mod faults;
 mod health;
+mod links;
 mod liveness;
 mod moves;
 mod nemesis;

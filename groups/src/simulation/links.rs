@@ -1,0 +1,123 @@
+//! Where the leaders go when links break, or only open no new connections.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use corering_engine::raft::RaftGroup as _;
+use corering_engine::runtime::peers::NodeId;
+use corering_simulator::Link;
+
+use super::cluster::{Cluster, FAILOVER, with_cluster};
+use super::health::spare_voters;
+use super::{Bug, Canary, finds, for_each_seed};
+use crate::GroupId;
+
+/// Frames still arrive, as they do over older connections.
+fn fail_checks(cluster: &Cluster, fails: impl Fn(NodeId, NodeId) -> bool) {
+    for (&node, groups) in cluster.nodes.borrow().iter() {
+        let peers = || cluster.node_ids().filter(|peer| *peer != node);
+        let unreachable = peers().filter(|peer| fails(node, *peer)).collect();
+        groups.note_health_checks(unreachable, peers().filter(|peer| fails(*peer, node)).collect());
+    }
+}
+
+#[test]
+fn leaders_leave_both_ends_of_a_broken_link_and_return_after_its_repair() {
+    let run = |cluster: &Rc<Cluster>| {
+        cluster.split_into(4);
+        cluster.settle();
+        let root = cluster.root_leader().unwrap();
+        let [middle, one, other] = [0, 1, 2].map(|offset| NodeId((root.own_node().unwrap().0 + offset) % 3));
+        cluster.world.partition(one, other);
+        cluster.world.partition(other, one);
+        cluster.wait_until("all nodes know all leaders", || {
+            let knows_all = |node: &crate::Groups| node.view().groups.values().all(|it| it.leader == Some(middle));
+            cluster.nodes.borrow().values().all(|node| knows_all(node))
+        });
+        cluster.run_for(30 * FAILOVER);
+        assert!(root.broken_links().contains(&(one, other)));
+        assert!(cluster.leaders().iter().all(|(node, _)| *node == middle));
+        cluster.world.heal();
+        cluster.wait_until("even leaders", || {
+            [one, other].iter().all(|node| cluster.leaders().iter().any(|it| it.0 == *node))
+        });
+    };
+    for_each_seed(0..1, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), run));
+}
+
+#[test]
+fn a_node_that_accepts_no_connections_leads_nothing_until_it_does_again() {
+    let run = |cluster: &Rc<Cluster>| {
+        cluster.split_into(4);
+        cluster.settle();
+        let node = cluster.root_leader().unwrap();
+        let closed = node.own_node().unwrap();
+        let leads_data = || cluster.leaders().iter().any(|(node, _)| *node == closed);
+        assert!(leads_data());
+        fail_checks(cluster, |_, to| to == closed);
+        cluster.run_for(60 * FAILOVER);
+        assert!(!leads_data() && cluster.root_leader().unwrap().own_node() != Some(closed));
+        assert_eq!(spare_voters(cluster), 0);
+        assert_eq!(node.broken_links(), [(closed, closed)]);
+        fail_checks(cluster, |_, _| false);
+        cluster.wait_until("it leads again", leads_data);
+    };
+    for_each_seed(0..1, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), run));
+}
+
+#[test]
+fn leaders_come_to_rest_at_a_quorum_whichever_health_checks_fail() {
+    fn scenario(cluster: &Rc<Cluster>) {
+        cluster.split_into(4);
+        cluster.holders.lock().extend([3, 4]);
+        cluster.settle();
+        let statuses = || Vec::from_iter(cluster.leaders().into_iter().map(|(node, it)| (node, it.raft.status())));
+        let terms = || Vec::from_iter(statuses().into_iter().map(|(node, status)| (node, status.term)));
+        for round in 0..4 {
+            // First the other voters of a group are cut off from its leader and all other nodes.
+            let (leader, status) = statuses().pop().unwrap();
+            let follows = |node| node != leader && status.members.iter().any(|it| it.is_voter && it.node == node);
+            let pairs = cluster.node_ids().flat_map(|from| cluster.node_ids().map(move |to| (from, to)));
+            let failing = BTreeSet::from_iter(pairs.filter(|&(from, to)| match round {
+                0 => follows(from) != follows(to),
+                _ => from != to && cluster.below(6) < round,
+            }));
+            fail_checks(cluster, |from, to| failing.contains(&(from, to)));
+            cluster.run_for(30 * FAILOVER);
+            for (leader, status) in statuses() {
+                let voters = Vec::from_iter(status.members.iter().filter(|it| it.is_voter).map(|it| it.node));
+                let has_quorum = |&node: &NodeId| {
+                    let is_linked = |&&it: &&NodeId| !failing.contains(&(node, it)) && !failing.contains(&(it, node));
+                    2 * voters.iter().filter(is_linked).count() > voters.len()
+                };
+                assert!(has_quorum(&leader) || !voters.iter().any(has_quorum), "no quorum at {leader}: {failing:?}");
+            }
+            let before = terms();
+            cluster.run_for(25 * FAILOVER);
+            assert!(before.len() >= 4 && terms() == before, "{failing:?}: {before:?}, then {:?}", terms());
+        }
+    }
+    let run = |seed| with_cluster(seed, 5, Link::RELIABLE, |_| (), scenario);
+    for_each_seed(0..2, run);
+    finds(Bug::Own(Canary::LeadAtBrokenLink), "no quorum", 0..1, run);
+}
+
+#[test]
+fn the_leader_of_the_only_group_finds_the_voter_between_the_ends_of_a_broken_link() {
+    let run = |cluster: &Rc<Cluster>| {
+        let root = cluster.root_leader().unwrap();
+        let [own, far, middle] = [0, 1, 2].map(|offset| NodeId((root.own_node().unwrap().0 + offset) % 3));
+        let successor_after = |failovers: u32| {
+            cluster.run_for(failovers * FAILOVER);
+            root.successor_at_broken_link(GroupId::ROOT, |_| true)
+        };
+        fail_checks(cluster, |_, _| true);
+        assert_eq!(successor_after(20), None);
+        fail_checks(cluster, |_, _| false);
+        assert_eq!((successor_after(1), root.broken_links()), (None, Vec::new()));
+        fail_checks(cluster, |from, to| (from, to) == (far, own));
+        assert_eq!(successor_after(10), None);
+        assert_eq!(successor_after(10), Some(cluster.nodes.borrow()[&middle].root.raft.status().id));
+    };
+    for_each_seed(0..2, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), run));
+}
