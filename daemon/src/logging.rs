@@ -120,6 +120,9 @@ const QUIET_PERIOD: Duration = Duration::from_secs(10);
 /// Maximum number of distinct warnings tracked. Further ones are logged every time.
 const REPEATS_MAX: usize = 1000;
 
+/// The name of an event whose source logs it once per fault, and also logs when the fault ends.
+const FAULT_STARTS: &str = "fault starts";
+
 /// Suppresses repeats of the same warning or error.
 #[derive(Clone, Default)]
 struct RepeatFilter(Arc<Mutex<HashMap<String, Repeat>>>);
@@ -165,7 +168,7 @@ impl RepeatFilter {
 
 impl<S: Subscriber> Layer<S> for RepeatFilter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
-        if *event.metadata().level() > Level::WARN {
+        if *event.metadata().level() > Level::WARN || event.metadata().name() == FAULT_STARTS {
             return true;
         }
         let mut text = EventText::default();
@@ -333,6 +336,18 @@ mod tests {
         let over = "over: a checkpoint failed: no space for 0.seg";
         assert_eq!(texts, ["a checkpoint failed", "a checkpoint failed", over, "a checkpoint failed"]);
         assert_eq!(lines.len(), 17 + 4);
+    }
+
+    #[test]
+    fn a_fault_that_returns_is_logged_again_and_not_declared_over() {
+        let (captured, repeats) = (Captured::default(), RepeatFilter::default());
+        let subscriber = tracing_subscriber::registry().with(repeats.clone()).with(captured.clone());
+        tracing::subscriber::with_default(subscriber, || {
+            (0..2).for_each(|_| tracing::error!(name: FAULT_STARTS, "the disk is full"));
+            repeats.report_ended(Instant::now() + QUIET_PERIOD);
+        });
+        let lines = captured.0.lock();
+        assert!(lines.len() == 2 && lines.iter().all(|line| !line.contains("over:")), "{lines:?}");
     }
 
     #[test]

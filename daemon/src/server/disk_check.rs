@@ -75,7 +75,9 @@ impl DiskCheck {
         // The log may be on the same disk.
         drop(state);
         match (was_faulty, is_faulty) {
-            (false, true) => tracing::error!("the data disk is faulty: {}", error.as_deref().unwrap_or("it hangs")),
+            (false, true) => {
+                tracing::error!(name: "fault starts", "the data disk is faulty: {}", error.as_deref().unwrap_or("it hangs"))
+            }
             (true, false) => tracing::info!("the data disk works again"),
             (false, false) | (true, true) => {}
         }

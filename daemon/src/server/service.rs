@@ -239,7 +239,7 @@ pub fn log_write_rejections(shared: &Shared, now: Instant) {
             let free = Process::disk(&settings.dir).map_or_else(String::new, |disk| {
                 format!(" ({} MB of {} MB are free)", disk.free >> 20, disk.size >> 20)
             });
-            tracing::error!("writes are refused: the disk of {dir} is full{free}; reads and deletes still work");
+            tracing::error!(name: "fault starts", "writes are refused: the disk of {dir} is full{free}; reads and deletes still work");
         }
         Some(RefusalChange::Ended { after, refused }) => {
             tracing::info!(refused, "writes succeed again after {} s; {refused} were refused", after.as_secs());

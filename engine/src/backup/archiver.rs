@@ -75,7 +75,9 @@ pub(super) async fn run_archiver(
         }
         match &sealed {
             Ok(()) if has_failed => tracing::info!("log archiving has resumed"),
-            Err(error) if !has_failed => tracing::error!(%error, "cannot archive the log; retrying every second"),
+            Err(error) if !has_failed => {
+                tracing::error!(name: "fault starts", %error, "cannot archive the log; retrying every second")
+            }
             Ok(()) | Err(_) => {}
         }
         has_failed = sealed.is_err();

@@ -120,7 +120,7 @@ impl Supervisor {
         self.monitor.note_refusal(self.admission.is_full().then_some(node));
         match (was_full, self.admission.is_full()) {
             (false, true) => {
-                tracing::error!(%node, "a node's disk is full: writes are refused; reads and deletes continue")
+                tracing::error!(name: "fault starts", %node, "a node's disk is full: writes are refused; reads and deletes continue")
             }
             (true, false) => tracing::info!("the voters have free disk space again: writes resume"),
             (false, false) | (true, true) => {}

@@ -189,7 +189,7 @@ pub async fn memtable_flusher(tasks: Rc<ShardTasks>) {
             Err(Error::Poisoned(_)) => handle.memtable_flush.wait().await,
             Err(error) => {
                 if failures == 0 {
-                    tracing::warn!(shard = handle.view.id.0, %error, "a memtable flush failed; will try again until it succeeds");
+                    tracing::warn!(name: "fault starts", shard = handle.view.id.0, %error, "a memtable flush failed; will try again until it succeeds");
                 }
                 handle.with_core(|core| core.on_memtable_flush_failed(&error));
                 failures += 1;

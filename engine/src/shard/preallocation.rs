@@ -290,7 +290,7 @@ impl ShardTasks {
         self.handle.pump().set();
         self.handle.compaction.set();
         if is_first && refuses {
-            tracing::error!("the disk is full: writes are refused until space is freed; deletes and reads continue");
+            tracing::error!(name: "fault starts", "the disk is full: writes are refused until space is freed; deletes and reads continue");
         } else if is_first {
             tracing::info!("disk space is available again: writes resume");
         }

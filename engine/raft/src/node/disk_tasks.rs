@@ -129,7 +129,7 @@ async fn await_space(
                     continue;
                 }
                 if !std::mem::replace(&mut has_waited, true) {
-                    tracing::error!(%error, "this replica stores no entries until its disk has space for the Raft log");
+                    tracing::error!(name: "fault starts", %error, "this replica stores no entries until its disk has space for the Raft log");
                 }
                 executor.sleep(SPACE_RETRY_INTERVAL).await;
             }
