@@ -12,6 +12,7 @@ pub mod command;
 pub mod connection;
 mod directories;
 mod lock_replies;
+mod log_output;
 pub mod logging;
 mod mount;
 pub mod process;

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::fmt::{self, Write as _};
-use std::io::{IsTerminal, Write as _};
+use std::io::IsTerminal;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,6 +22,8 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry::Registry;
 use tracing_subscriber::reload;
 
+use crate::log_output::LogOutput;
+
 /// The ECS version that the field names follow.
 const ECS_VERSION: &str = "8.11";
 
@@ -30,12 +32,13 @@ const ECS_VERSION: &str = "8.11";
 pub struct LevelHandle {
     level: Option<reload::Handle<LevelFilter, Registry>>,
     repeats: RepeatFilter,
+    output: Arc<LogOutput>,
 }
 
 impl LevelHandle {
     /// A handle that does nothing, for when logging is not started.
     pub fn none() -> LevelHandle {
-        LevelHandle { level: None, repeats: RepeatFilter::default() }
+        LevelHandle { level: None, repeats: RepeatFilter::default(), output: Arc::default() }
     }
 
     pub fn set(&self, level: LogLevel) {
@@ -45,9 +48,17 @@ impl LevelHandle {
         }
     }
 
-    /// Logs a summary of each repeated warning that has stopped. Called periodically.
+    /// Logs a summary of each repeated warning that has stopped, and of dropped lines. Called periodically.
     pub fn report_ended_repeats(&self) {
         self.repeats.report_ended(Instant::now());
+        if let lines @ 1.. = self.output.take_dropped() {
+            tracing::warn!("{lines} log lines were dropped, because standard error was blocked");
+        }
+    }
+
+    /// Called before the process exits or replaces itself.
+    pub fn flush(&self) {
+        self.output.flush();
     }
 
     /// Logs the summaries of all suppressed warnings. Called at shutdown.
@@ -67,7 +78,8 @@ fn filter(level: LogLevel) -> LevelFilter {
 }
 
 /// Installs the process-wide logger. A second call leaves the first logger in place.
-pub fn start(level: LogLevel, format: LogFormat) -> LevelHandle {
+pub fn start(level: LogLevel, format: LogFormat) -> std::io::Result<LevelHandle> {
+    let output = LogOutput::start(std::io::stderr())?;
     let (filter, handle) = reload::Layer::new(filter(level));
     let terminal = std::io::stderr().is_terminal();
     let text = match format {
@@ -78,21 +90,23 @@ pub fn start(level: LogLevel, format: LogFormat) -> LevelHandle {
     let repeats = RepeatFilter::default();
     let registry = tracing_subscriber::registry().with(filter).with(repeats.clone());
     let started = if text {
+        let output = Arc::clone(&output);
         let layer = tracing_subscriber::fmt::layer()
-            .with_writer(move || SingleLineWriter { has_colours: terminal })
+            .with_writer(move || SingleLineWriter { has_colours: terminal, output: Arc::clone(&output) })
             .with_target(false)
             .with_ansi(terminal);
         tracing::subscriber::set_global_default(registry.with(layer)).is_ok()
     } else {
-        tracing::subscriber::set_global_default(registry.with(EcsLayer)).is_ok()
+        tracing::subscriber::set_global_default(registry.with(EcsLayer(Arc::clone(&output)))).is_ok()
     };
-    LevelHandle { level: started.then_some(handle), repeats }
+    Ok(LevelHandle { level: started.then_some(handle), repeats, output })
 }
 
 /// Writes one text-format event, which arrives in a single write. Escapes control characters, so
 /// that client input cannot forge a log line.
 struct SingleLineWriter {
     has_colours: bool,
+    output: Arc<LogOutput>,
 }
 
 impl std::io::Write for SingleLineWriter {
@@ -106,8 +120,8 @@ impl std::io::Write for SingleLineWriter {
                 line.push(*byte);
             }
         }
-        line.push(b'\n');
-        std::io::stderr().lock().write_all(&line).map(|()| event.len())
+        self.output.write_line(line);
+        Ok(event.len())
     }
 
     fn flush(&mut self) -> std::io::Result<()> {
@@ -195,14 +209,11 @@ impl Visit for EventText {
 }
 
 /// Writes each event as one JSON object.
-struct EcsLayer;
+struct EcsLayer(Arc<LogOutput>);
 
 impl<S: Subscriber> Layer<S> for EcsLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let mut line = render(event, &timestamp());
-        line.push('\n');
-        // A failure to write the log must not stop the server.
-        let _ = std::io::stderr().lock().write_all(line.as_bytes());
+        self.0.write_line(render(event, &timestamp()).into());
     }
 }
 

@@ -70,7 +70,8 @@ fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
         backup::check_directories(&settings)?;
         return exit::print(format_args!("the settings are valid\n"));
     }
-    let levels = logging::start(settings.log_level, settings.log_format);
+    let levels = logging::start(settings.log_level, settings.log_format)
+        .map_err(|error| Failure::new(exit::UNSUPPORTED, format!("cannot start the log thread: {error}")))?;
     for warning in warnings {
         tracing::warn!("{warning}");
     }
@@ -82,13 +83,13 @@ fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
     if let Err(failure) = backup::check_directories(&settings) {
         tracing::warn!("{failure}");
     }
-    let served = server::serve(settings, levels, file.as_deref());
-    if let Err(failure) = served {
+    let served = server::serve(settings, levels.clone(), file.as_deref());
+    if let Err(failure) = &served {
         // Use the logger, because a line in another format would break log parsers.
         tracing::error!(process.exit_code = failure.status, "{failure}");
-        exit::now(failure.status);
     }
-    Ok(())
+    levels.flush();
+    served.or_else(|failure| exit::now(failure.status))
 }
 
 /// The environment variables whose name and value are UTF-8, as all settings are.

@@ -231,6 +231,7 @@ impl NodeLoop<'_> {
                     );
                     self.node.mark_for_rebuild()?;
                     self.backups = None;
+                    self.program.levels.flush();
                     return Err(restart_process(&self.program.settings));
                 }
                 Ok(ControlEvent::CreateCluster(reply, ..)) => drop(reply.send(Err(ALREADY_A_NODE.to_owned()))),
