@@ -17,6 +17,7 @@ pub mod intents;
 mod key_audit;
 pub mod lock;
 pub mod migrate;
+mod own_thread;
 pub mod permissions;
 pub mod reach;
 pub mod route;

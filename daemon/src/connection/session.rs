@@ -315,7 +315,7 @@ impl Session {
         fastrand::u64(..)
     }
 
-    /// Runs blocking work, such as file I/O, off the shard's thread.
+    /// Runs blocking work off the shard's thread.
     pub async fn off_core<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         off_core(&*self.server.executor, work).await
     }

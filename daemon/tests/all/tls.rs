@@ -311,6 +311,26 @@ fn a_server_certificate_made_by_openssl_is_accepted() {
 }
 
 #[test]
+fn a_key_or_acl_file_that_hangs_delays_only_its_own_command() {
+    let ca = TestCa::new();
+    let (files, users) = (ca.issue("server", "localhost"), ca.path("users").display().to_string());
+    std::fs::write(&users, "").unwrap();
+    let server = Server::standalone(&[&flags("yes", &files)[..6], &["--shards", "1", "--aclfile", &users]].concat());
+    let [mut waiting, mut other] = [(); 2].map(|()| ca.client(&server, "localhost", None).unwrap());
+    for (file, command) in [(&files[1], &*format!("CONFIG SET tls-key-file {}", files[1])), (&users, "ACL LOAD")] {
+        let content = std::fs::read(file).unwrap();
+        std::fs::remove_file(file).unwrap();
+        assert!(std::process::Command::new("mkfifo").arg(file).status().unwrap().success());
+        std::thread::scope(|scope| {
+            scope.spawn(|| assert!(!waiting.cmd(command).unwrap().is_error(), "{command}"));
+            let mut pipe = std::fs::File::create(file).unwrap();
+            assert!(["SET key value", "SAVE"].iter().all(|command| !other.cmd(command).unwrap().is_error()));
+            pipe.write_all(&content).unwrap();
+        });
+    }
+}
+
+#[test]
 fn a_certificate_is_renewed_without_a_restart() {
     let ca = TestCa::new();
     let files = ca.issue("server", "old.example");

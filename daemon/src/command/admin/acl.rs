@@ -14,6 +14,7 @@ use corering_resp::{Reply, Request};
 use corering_types::args::integer;
 
 use crate::command::catalog::{self, Scope, change_users};
+use crate::command::own_thread::on_own_thread;
 use crate::command::spec::{ALL_NODES, Command, CommandGroup, Flags, Handler};
 use crate::command::{permissions, table};
 use crate::connection::session::Session;
@@ -284,7 +285,8 @@ fn acl_file(session: &Session) -> Result<PathBuf, CommandError> {
 fn load<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         let (path, current) = (acl_file(session)?, Arc::clone(&session.accounts().users()));
-        let loaded = session.off_core(move || current.read_file(&path)).await;
+        let loaded =
+            on_own_thread(move || current.read_file(&path)).await.unwrap_or_else(|error| Err(error.to_string()));
         let loaded = loaded.map_err(|reason| error_from_parts(&[b"ERR ", reason.trim_end().as_bytes()]))?;
         let replace = |users: &mut Users| {
             users.replace(loaded.clone());
@@ -313,7 +315,7 @@ fn save<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
     Box::pin(async move {
         let (path, users) = (acl_file(session)?, Arc::clone(&session.accounts().users()));
         let (path_text, saved) = (path.display().to_string(), Arc::clone(&users));
-        if let Err(error) = session.off_core(move || users.write_file(&path)).await {
+        if let Err(error) = on_own_thread(move || users.write_file(&path)).await.flatten() {
             tracing::warn!(error.message = %error, "cannot write the ACL file {path_text}");
             return Err(FAILED);
         }

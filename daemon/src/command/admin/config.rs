@@ -13,6 +13,7 @@ use corering_resp::Request;
 use corering_tls::Tls;
 
 use crate::command::catalog::{self, Scope};
+use crate::command::own_thread::on_own_thread;
 use crate::command::spec::{ALL_NODES, Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
 
@@ -103,9 +104,10 @@ fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Co
         let is_tls_setting = |setting: &ConfigParameter| matches!(setting, ConfigParameter::Native(setting) if setting.name.starts_with("tls"));
         let tls = match changes.iter().find(|(setting, _)| is_tls_setting(setting)) {
             None => None,
-            Some((setting, _)) => match Tls::load(&settings) {
-                Ok(tls) => Some(tls),
-                Err(reason) => return set_failed(setting.name().as_bytes(), &reason),
+            Some((setting, _)) => match on_own_thread(move || Tls::load(&settings)).await {
+                Ok(Ok(tls)) => Some(tls),
+                Err(error) => return set_failed(setting.name().as_bytes(), &error.to_string()),
+                Ok(Err(reason)) => return set_failed(setting.name().as_bytes(), &reason),
             },
         };
         let (cluster_wide, local): (Vec<_>, Vec<_>) =

@@ -12,6 +12,7 @@ use futures_lite::{StreamExt as _, future};
 
 use super::follow;
 use crate::command::admin::multi_node::USE_CLUSTER_LEAD;
+use crate::command::own_thread::on_own_thread;
 use crate::command::spec::{CommandGroup, Flags};
 use crate::command::table::CommandEntry;
 use crate::connection::Session;
@@ -51,7 +52,11 @@ pub fn replicaof<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFut
                 return Err(USE_CLUSTER_LEAD);
             }
             if shared.replica.is_active() {
-                on_own_thread(move || follow::promote(&shared)).await.map_err(to_error)?;
+                on_own_thread(move || follow::promote(&shared))
+                    .await
+                    .map_err(Failure::usage)
+                    .flatten()
+                    .map_err(to_error)?;
             }
             session.reply().ok();
             return Ok(());
@@ -67,19 +72,14 @@ pub fn replicaof<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFut
             ));
         }
         let host = String::from_utf8_lossy(request.arg(1)).into_owned();
-        let is_new = on_own_thread(move || follow::start(&shared, host, port)).await.map_err(to_error)?;
+        let is_new = on_own_thread(move || follow::start(&shared, host, port))
+            .await
+            .map_err(Failure::usage)
+            .flatten()
+            .map_err(to_error)?;
         session.reply().simple(if is_new { "OK" } else { "OK Already connected to specified master" });
         Ok(())
     })
-}
-
-/// Runs work that waits for the engine, which may itself need the shard's pool of blocking threads.
-async fn on_own_thread<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
-) -> Result<T, Failure> {
-    let (sender, receiver) = futures_channel::oneshot::channel();
-    std::thread::Builder::new().spawn(move || drop(sender.send(work()))).map_err(Failure::usage)?;
-    receiver.await.map_err(Failure::usage)?
 }
 
 pub fn replconf(session: &mut Session, request: Request<'_>) -> CommandResult {
@@ -118,10 +118,10 @@ pub fn sync<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Com
         let (client, is_for_valkey) = (session.client().ignoring_intents(), session.settings().exports_for_valkey);
         let (mut sender, mut chunks) = mpsc::channel(2);
         let exporting = on_own_thread(move || {
-            Ok(export(&client, &libraries, is_for_valkey, &mut |chunk| {
+            export(&client, &libraries, is_for_valkey, &mut |chunk| {
                 let ready = future::block_on(future::poll_fn(|context| sender.poll_ready(context)));
                 ready.and_then(|()| sender.start_send(chunk)).map_err(|_| CommandError::fixed("ERR the client is gone"))
-            }))
+            })
         });
         let mark: String = std::iter::repeat_with(fastrand::alphanumeric).take(40).collect();
         let mut header = Some(format!("$EOF:{mark}\r\n"));
