@@ -160,6 +160,7 @@ impl Engine {
     ) -> Engine {
         let inner = EngineInner {
             client: Client::new(Arc::clone(&shared)),
+            backups: Backups::new(shared.root.record().is_replica),
             shared,
             spawns,
             running: Mutex::new(running),
@@ -167,7 +168,6 @@ impl Engine {
             path: host.fs().root(),
             io: host.ring_use(),
             host,
-            backups: Backups::new(),
             pid: std::process::id(),
             fork_template: OnceLock::new(),
             reader_lock: Mutex::default(),

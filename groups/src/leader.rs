@@ -255,10 +255,7 @@ impl Groups {
             }
             leader.drop_abandoned_capture(self.failover_ns());
             leader.drop_abandoned_snapshots();
-            if !self.may_change_members(leader.client.slots())
-                || leader.raft.is_changing_members()
-                || leader.is_backing_up()
-            {
+            if !self.may_change_members(leader.client.slots()) || leader.raft.is_changing_members() {
                 continue;
             }
             if let Some(resignation) = self.leave_broken_link(leader, recent) {
@@ -267,7 +264,9 @@ impl Groups {
             let (status, order) = (leader.raft.status(), self.order_for(leader.group));
             leader.is_split_blocked.fetch_and(matches!(order, Some(Order::Split(_))), Ordering::Relaxed);
             let slots = leader.client.slots().filter(|slots| order == Some(Order::Split(*slots)));
+            // A split or a transfer would end a backup. A change of members must not wait for one.
             if self.may_split(leader, slots.is_some())
+                && !leader.is_backing_up()
                 && let Some(halves) = slots.and_then(SlotRange::halves)
                 && self.await_decisions(leader, executor).await
                 && self.prepare_split(leader, executor).await
@@ -285,12 +284,12 @@ impl Groups {
             let is_fit = |member: &Member| self.is_caught_up(&status, recent, member) && !faulty.contains(&member.id);
             let step = order.and_then(|order| next_step(&status, order, is_fit));
             match step.or(cleaned.filter(|_| stray_ticks > STRAY_TICKS).map(Step::Change)) {
-                Some(Step::Transfer(to)) => return Resignation::Transfer(Some(to)),
+                Some(Step::Transfer(to)) if !leader.is_backing_up() => return Resignation::Transfer(Some(to)),
                 // If Raft rejects it, the next round tries again.
                 Some(Step::Change(members)) if status.term == leader.term => {
                     drop(leader.raft.change_members(&status, members))
                 }
-                Some(Step::Change(_)) | None => {}
+                Some(Step::Transfer(_) | Step::Change(_)) | None => {}
             }
         }
         Resignation::Transfer(None)

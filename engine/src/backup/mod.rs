@@ -110,14 +110,20 @@ pub struct LostRange {
 /// The backups and the log archive of an open engine.
 pub(crate) struct Backups {
     workers: Workers,
+    is_replica: bool,
     recorder: Arc<StatsRecorder>,
     /// Taken by the first call that closes the engine.
     archiver: parking_lot::Mutex<Option<Arc<ArchiverHandle>>>,
 }
 
 impl Backups {
-    pub fn new() -> Backups {
-        Backups { workers: Workers::new(), recorder: Arc::default(), archiver: parking_lot::Mutex::default() }
+    pub fn new(is_replica: bool) -> Backups {
+        Backups {
+            workers: Workers::new(),
+            is_replica,
+            recorder: Arc::default(),
+            archiver: parking_lot::Mutex::default(),
+        }
     }
 
     /// Archives the log in `dir` from now on.
@@ -148,8 +154,10 @@ impl Backups {
         self.cancel()
     }
 
+    /// Returns the threads for which a close must wait.
     pub fn cancel(&self) -> CancelledWorkers {
-        self.workers.cancel()
+        let cancelled = self.workers.cancel();
+        if self.is_replica { CancelledWorkers::default() } else { cancelled }
     }
 
     pub fn stats(&self, now_ms: u64) -> BackupStats {

@@ -1,8 +1,8 @@
 //! The threads that write backups and the log archive.
 //!
 //! Guards: no shard thread, and no thread that a shard waits for, touches a backup destination, so
-//! a destination that hangs delays no write. Closing the engine cancels these threads and waits for
-//! them.
+//! a destination that hangs delays no write. Closing the engine cancels these threads. It also waits for
+//! them, except at a replica, which closes its engine at each change of role.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,6 +24,7 @@ struct Worker {
 }
 
 /// Worker threads that have been cancelled.
+#[derive(Default)]
 pub struct CancelledWorkers(Vec<Worker>);
 
 impl Workers {

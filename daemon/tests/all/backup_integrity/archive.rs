@@ -10,7 +10,8 @@ use corering_proof::disk::{DiskSpec, SmallDisk};
 
 use super::{TestDir, flip_bit, metric};
 use crate::backup::{expect_failure, expect_success, text};
-use crate::common::{Server, corering, until};
+use crate::common::cluster::Cluster;
+use crate::common::{Client, Server, corering, until};
 
 fn serve_with_archive(home: &TestDir, name: &str) -> Server {
     home.serve(name, &["--keep-log", text(&home.path(&format!("{name}-kept"))), "--metrics", "127.0.0.1:0"])
@@ -227,4 +228,25 @@ fn a_destination_that_hangs_delays_no_write() {
     assert!(server.stop().success());
     expect_success(&corering(&["restore", text(&backup), text(&home.path("new")), "--log", text(&archive)]));
     assert_eq!(home.serve("new", &[]).client().integer("DBSIZE"), 80);
+}
+
+#[test]
+fn a_node_whose_backup_hangs_still_changes_its_role() {
+    let shape = DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
+    let Some(disk) = SmallDisk::create("a_node_whose_backup_hangs_still_changes_its_role", &shape) else { return };
+    let backup: &str = text(&disk.path().join("image")).to_owned().leak();
+    let cluster = Cluster::new(vec!["--save-to", backup, "--groups-per-node", "0", "--failover", "1500"].leak());
+    let frozen = Frozen(disk.path());
+    expect_success(&Command::new("fsfreeze").arg("--freeze").arg(&frozen.0).output().unwrap());
+    let first = cluster.leader();
+    let mut client = Client::connect(cluster.port(first));
+    assert!(!client.cmd("BGSAVE").is_error());
+    let await_writes = |client: &mut Client| until("writes work", || !client.cmd("SET key value").is_error());
+    for node in [(first + 1) % 3, first, (first + 2) % 3] {
+        cluster.move_leader_to(node);
+        await_writes(&mut client);
+    }
+    assert!(!client.cmd("BGSAVE").is_error());
+    cluster.run(&["cluster", "grow", "--shared-backups"]).unwrap();
+    await_writes(&mut client);
 }
