@@ -249,6 +249,15 @@ impl Table {
         }
     }
 
+    /// Takes over the damage that another handle of the same file has found.
+    pub fn adopt_damage(&self, other: &Table) {
+        for ((damaged, checked), found) in self.damaged.iter().zip(&self.checked).zip(&other.damaged) {
+            let found = found.load(Ordering::Relaxed);
+            damaged.fetch_or(found, Ordering::Relaxed);
+            checked.fetch_and(!found, Ordering::Relaxed);
+        }
+    }
+
     /// The number of blocks found damaged in this table, or in the table that this gap table
     /// replaces.
     pub fn damaged_blocks(&self) -> u64 {

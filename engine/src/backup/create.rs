@@ -254,10 +254,14 @@ impl BackupWriter<'_> {
             Err(error @ Error::Corrupt { .. }) => {
                 tracing::error!(%error, "a table of the database is damaged; the backup gets its intact blocks");
                 let rewrite = Rewrite { shard: entry.shard, ring_version, bottom: false };
-                if !table.meta().has_values() {
-                    return self.write(Content::Keys(vec![Source::Run(Run::new(vec![reopened]))]), rewrite).await;
-                }
-                return self.write(Content::Values(live_values(all, &reopened, 0..usize::MAX)?), rewrite).await;
+                let content = match table.meta().has_values() {
+                    true => Content::Values(live_values(all, &reopened, 0..usize::MAX)?),
+                    false => Content::Keys(vec![Source::Run(Run::new(vec![Arc::clone(&reopened)]))]),
+                };
+                let written = self.write(content, rewrite).await;
+                // So that it is reported, and a replica is rebuilt.
+                table.adopt_damage(&reopened);
+                return written;
             }
             checked => checked?,
         }

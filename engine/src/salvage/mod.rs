@@ -186,7 +186,8 @@ fn copy_database(
     let has_member_file = || source_db.fs.exists(Path::new(MEMBER_FILE)).unwrap_or(true);
     if source_db.superblock.map_or_else(has_member_file, |superblock| superblock.is_replica) {
         let what = "this is a cluster node, and writes that only its Raft log holds are not copied; to keep them, run \
-                    `corering cluster alone` on the directory first";
+                    `corering cluster alone` on the directory first; if that finds the Raft log damaged, only another node or a \
+                    backup has them";
         losses.add(source_db.fs.root().join(ENTRIES_DIR), 0, what);
     }
     Ok((target, marker, source_db.shards))

@@ -30,6 +30,18 @@ fn make_damaged_database(home: &TestDir) {
 }
 
 #[test]
+fn damage_that_only_a_backup_has_found_is_reported() {
+    let home = TestDir::new();
+    let server = home.serve("data", &["--metrics", "127.0.0.1:0"]);
+    fill(&mut server.client());
+    compact(&mut server.client());
+    flip_bit(&home.largest_table("data/shard-0000/tables"), 100_000);
+    assert_eq!(metric(&server, "corering_damaged_blocks"), 0.0);
+    assert_eq!(expect_failure(&home.run("backup", &["data", "image"], &[])).0, 2);
+    assert_eq!(metric(&server, "corering_damaged_blocks"), 1.0);
+}
+
+#[test]
 fn a_backup_passes_a_damaged_block_only_on_request_and_names_the_lost_keys() {
     let home = TestDir::new();
     make_damaged_database(&home);
