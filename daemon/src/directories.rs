@@ -51,3 +51,8 @@ pub fn refuse_inside_backup(new: &Path) -> Result<(), Failure> {
         None => Ok(()),
     }
 }
+
+/// Fails if a backup to `dest` would be a new one inside another.
+pub fn check_backup_destination(dest: &Path) -> Result<(), Failure> {
+    if is_backup(dest) { Ok(()) } else { refuse_inside_backup(dest) }
+}

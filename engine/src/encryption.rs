@@ -22,7 +22,7 @@ use corering_runtime::cipher::Cipher;
 use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host};
 
-use crate::backup::{is_backup, is_cluster_backup, list, lock, read_backup_root};
+use crate::backup::{is_backup, is_cluster_backup, list, lock, read_backup_root, read_groups};
 use crate::shard::recover::sync_dir;
 
 /// Returns a host that reads and writes the existing database or backup in `host`'s directory.
@@ -194,11 +194,13 @@ fn open_keyring(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Keys> {
     if let Some(keyring) = read_keyring(&fs)? {
         return keyring.open(&Cipher::new(key, host)).ok_or_else(|| KeyMismatch::Wrong.error(&fs.root()));
     }
-    if !has_data(&fs)? && !is_cluster_backup(&list(&fs, "")?) {
+    let is_of_groups = is_cluster_backup(&list(&fs, "")?);
+    if !has_data(&fs)? && !is_of_groups {
         return Err(Error::invalid(format!("{} holds no database", fs.root().display())));
     }
     let root_error = match is_backup(&fs)? {
         true => read_backup_root(&fs).err(),
+        false if is_of_groups => read_groups(&fs).err(),
         false => MirrorFile::peek(&fs, Path::new(SUPERBLOCK_FILE)).err(),
     };
     let is_encrypted = has_keyring(&fs)? || root_error.is_some_and(|error| error.is_wrong_key());

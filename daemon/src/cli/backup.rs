@@ -113,9 +113,7 @@ pub fn run_backup(matches: &ArgMatches) -> Result<(), Failure> {
     }
     directories::require("the database directory", &dir)?;
     directories::refuse_backup(&dir)?;
-    if !directories::is_backup(&dest) {
-        directories::refuse_inside_backup(&dest)?;
-    }
+    directories::check_backup_destination(&dest)?;
     let dest = std::path::absolute(&dest).map_err(|error| Failure::usage(format!("{}: {error}", dest.display())))?;
     let mut options = BackupOptions::default();
     options.replace_other = matches.get_flag("replace");

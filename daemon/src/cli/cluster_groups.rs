@@ -66,7 +66,9 @@ pub fn run(name: &str, matches: &ArgMatches) -> Result<(), Failure> {
         }
         "backup" => {
             let dir = matches.get_one::<PathBuf>("dir").filter(|dir| dir.is_absolute()).and_then(|dir| dir.to_str());
-            request["dir"] = dir.ok_or_else(|| Failure::usage("DIR must be an absolute path in UTF-8"))?.into();
+            let dir = dir.ok_or_else(|| Failure::usage("DIR must be an absolute path in UTF-8"))?;
+            crate::directories::check_backup_destination(dir.as_ref())?;
+            request["dir"] = dir.into();
         }
         _ => {}
     }

@@ -255,6 +255,7 @@ fn groups_and_their_backup_store_no_plaintext() {
     until("the new node has both groups", || cluster.dir(1).join("groups/08192/member").exists());
     write(&mut Client::connect(cluster.port(1)), 1);
     cluster.run(&["cluster", "backup", &backup]).unwrap();
+    assert!(cluster.run(&["cluster", "backup", &format!("{backup}/inner")]).unwrap_err().contains("inside the backup"));
     refuse(&["restore", &backup, &restored], "no key was given");
     run(&["restore", &backup, &restored, FLAG, &key]);
     assert_eq!([leaks(cluster.dir(0)), leaks(cluster.dir(1)), leaks(&backup), leaks(&restored)].concat(), "");
@@ -266,6 +267,9 @@ fn groups_and_their_backup_store_no_plaintext() {
         run(&["encryption", "rotate", dir, "--old-key-file", &key, "--new-key-file", &new]);
         run(&["check", dir, FLAG, &new]);
     }
+    std::fs::remove_file(Path::new(&backup).join("keyring")).unwrap();
+    let checked = corering(&["check", &backup, FLAG, &new]);
+    assert!(format!("{checked:?}").contains("the keyring is missing"), "{checked:?}");
     run(&["cluster", "alone", &node, "--group", "all", FLAG, &new]);
     cluster.start(0, &[FLAG, &new]);
     verify(&mut Client::connect(cluster.port(0)), 2);

@@ -30,7 +30,7 @@ use super::store::{
     read_root_file,
 };
 use super::{BackupReport, TableCopier};
-use crate::encryption::copy_keyring;
+use crate::encryption::{copy_keyring, has_keyring};
 use crate::engine::Engine;
 use crate::shard::recover::sync_dir;
 use crate::wire_structs;
@@ -170,7 +170,14 @@ impl BackupTarget {
         let is_earlier = |id: BackupId| id < self.id && (id.cluster == self.id.cluster || replaces_other);
         let top = host.fs_at(dir)?;
         remove_files(&top, "", |name| BackupId::of_marker(name).is_some_and(is_earlier))?;
-        for group in list(&top, "")?.iter().filter(|name| is_group_dir(name)) {
+        let names = list(&top, "")?;
+        // This node has coordinated an earlier backup, perhaps under a master key that is retired now.
+        if names.iter().all(|name| BackupId::of_marker(name).is_none() && name != BACKUP_ROOT_FILE)
+            && has_keyring(&top)?
+        {
+            copy_keyring(&host.fs(), &top)?;
+        }
+        for group in names.iter().filter(|name| is_group_dir(name)) {
             let store = BackupStore::of_group(host.fs_at(&dir.join(group))?, self.id.file(BACKUP_ROOT_FILE))?;
             let (fs, image_id) = (&store.fs, |name: &str| BackupId::of_file(BACKUP_ROOT_FILE, name));
             remove_files(fs, "", |name| image_id(name).is_some_and(is_earlier))?;
@@ -336,4 +343,26 @@ pub(super) fn read_groups_of(source: &Arc<dyn Fs>, id: BackupId) -> Result<Vec<G
     }
     let found = Vec::from_iter(groups.iter().map(|group| group.dir.display().to_string()));
     Err(incomplete_error(source, &format!("it has only the groups [{}]. {GATHER_PARTS}", found.join(", "))))
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_simulator::Sim;
+
+    use super::*;
+    use crate::encryption::{EncryptionKey, rotate_key_on, unlock, unlock_or_create};
+
+    #[test]
+    fn the_part_of_a_former_coordinator_gets_the_current_master_key() {
+        let (sim, [old, new]) = (Sim::new(0), [1, 2].map(|byte| EncryptionKey::new([byte; 32])));
+        let node = unlock_or_create(&sim.host(), &old).unwrap();
+        let options = ClusterBackupOptions { dir: "part".to_owned(), is_per_node: true, replace_other: false };
+        let earlier = ClusterBackup::begin(&*node, 7, options).unwrap();
+        earlier.complete().unwrap();
+        rotate_key_on(&sim.host(), &old, &new).unwrap();
+        let mut later = earlier.target.clone();
+        later.id.unix_ms += 1;
+        later.remove_earlier(&*node).unwrap();
+        assert_eq!([old, new].map(|key| unlock(sim.host_at("part"), Some(&key)).is_ok()), [false, true]);
+    }
 }
