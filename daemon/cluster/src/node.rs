@@ -322,12 +322,14 @@ impl Node {
         result.map(drop)
     }
 
-    /// Those between other voters that respond, each with its lower node first.
+    /// Those between voters that respond. Each has this node first, or else its lower one.
     pub(crate) fn broken_links(&self, status: &RaftStatus) -> Vec<(NodeId, NodeId)> {
-        let responds = |member: &&Member| member.id != status.id && !members::is_unresponsive(status, member);
+        let responds = |member: &&Member| member.id == status.id || !members::is_unresponsive(status, member);
         let voters = status.members.iter().filter(|member| member.is_voter).filter(responds);
         let is_voter = |node| voters.clone().any(|member| member.node == node);
-        let links = self.groups.broken_links().into_iter().map(|(one, other)| (one.min(other), one.max(other)));
+        let order = |node: NodeId| (self.groups.own_node() != Some(node), node);
+        let sort = |(one, other)| if order(one) < order(other) { (one, other) } else { (other, one) };
+        let links = self.groups.broken_links().into_iter().map(sort);
         let links = links.filter(|&(one, other)| one != other && is_voter(one) && is_voter(other));
         Vec::from_iter(BTreeSet::from_iter(links))
     }
@@ -463,7 +465,7 @@ impl Cluster for Node {
         let links = if self.groups.is_grown() { Vec::new() } else { self.broken_links(&status) };
         for (one, other) in &links {
             weak.push(format!("the link of nodes {one} and {other} is broken, although both are running"));
-            // A quorum without this node has at most one of its ends.
+            // A quorum has at most one of its ends.
             if !behind.contains(&one.0) && !behind.contains(&other.0) {
                 behind.push(other.0);
             }
