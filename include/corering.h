@@ -3435,7 +3435,7 @@ corering_status corering_close(struct corering_db *db);
 
 /**
  * Makes all previously acknowledged writes durable, whatever their durability level.
- * Over a connection, it fails once with OUTCOME_UNKNOWN if a failover may have lost some.
+ * Over a connection, it fails with OUTCOME_UNKNOWN if some may be lost, until that error was received.
  *
  * Owns: nothing.
  * Writes: nothing.

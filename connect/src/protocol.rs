@@ -21,6 +21,8 @@ pub const NO_REPLY: u64 = 0;
 pub const NODES_NOTICE: u64 = u64::MAX - 1;
 /// The same for the server's failure domain, and whether the connection has unsynced writes there.
 pub const UNSYNCED_NOTICE: u64 = u64::MAX - 2;
+/// The same for the path of the log archive of a shared directory's owner. It is empty without one.
+pub const ARCHIVE_NOTICE: u64 = u64::MAX - 3;
 /// Follows the [`Hello`] of a process that has opened a shared directory with `skip_damaged_blocks`.
 pub const SKIPS_DAMAGE: u8 = 1;
 /// A wait without a limit.

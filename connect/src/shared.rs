@@ -68,6 +68,11 @@ impl Directory {
     }
 }
 
+/// The path of a log archive in the form in which processes compare it.
+pub(crate) fn archive_name(path: &Path) -> Vec<u8> {
+    path.canonicalize().unwrap_or_else(|_| path.to_owned()).into_os_string().into_encoded_bytes()
+}
+
 /// The engine of the process that owns a shared directory.
 pub(crate) struct Owner {
     engine: Engine,
@@ -79,7 +84,9 @@ pub(crate) struct Owner {
 impl Owner {
     /// Opens the engine and serves it. Fails with `LOCKED` if another process was faster.
     pub fn start(path: &Path, options: Options, messages: &Messages) -> Result<Owner> {
+        let archive = options.keep_log.clone();
         let engine = without_signals(|| Engine::open_with_messages(path, options, messages))?;
+        let archive = archive.as_deref().map(archive_name).unwrap_or_default();
         let failed = |error| engine::Error::io("listen on", path.join(SHARED_FILE), error);
         let dir = Directory::open(path).map_err(failed)?;
         crate::transient_sessions::end_abandoned(path, &engine.client());
@@ -88,7 +95,10 @@ impl Owner {
         let sockets = (0..engine.shard_count()).map(|_| bound.try_clone()).collect::<io::Result<Vec<_>>>();
         for (shard, socket) in (0..).zip(sockets.map_err(failed)?) {
             let (served, clients, handover) = (engine.clone(), Arc::clone(&clients), Arc::clone(&handover));
-            engine.spawn_on(ShardId(shard), move |local| Box::pin(accept(local, socket, served, clients, handover)))?;
+            let archive = archive.clone();
+            engine.spawn_on(ShardId(shard), move |local| {
+                Box::pin(accept(local, socket, served, clients, handover, archive))
+            })?;
         }
         Ok(Owner { client: engine.client(), engine, dir, handover })
     }
@@ -107,6 +117,7 @@ async fn accept(
     engine: Engine,
     clients: Arc<Clients>,
     handover: Arc<Handover>,
+    archive: Vec<u8>,
 ) {
     let Some(listener) = executor.net().map(|net| net.listener(socket)) else { return };
     loop {
@@ -116,7 +127,8 @@ async fn accept(
             continue;
         };
         let (activity, handover) = (handover.add_connection(), Arc::clone(&handover));
-        let peer = Rc::new(Peer { stream, durability: client.default_durability(), handover, activity });
+        let (durability, archive) = (client.default_durability(), archive.clone());
+        let peer = Rc::new(Peer { stream, durability, archive, handover, activity });
         let (engine, own, clients) = (engine.clone(), Rc::clone(&executor), Arc::clone(&clients));
         let serve = async move {
             let close = || peer.stream.shutdown();
@@ -129,6 +141,7 @@ async fn accept(
 struct Peer {
     stream: Stream,
     durability: Durability,
+    archive: Vec<u8>,
     handover: Arc<Handover>,
     activity: Activity,
 }
@@ -162,6 +175,10 @@ impl Host for Peer {
 
     fn default_durability(&self) -> Durability {
         self.durability
+    }
+
+    fn archive(&self) -> Option<Vec<u8>> {
+        Some(self.archive.clone())
     }
 
     fn on_call(&self) {

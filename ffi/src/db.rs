@@ -229,7 +229,7 @@ pub unsafe extern "C" fn corering_close(db: *mut corering_db) -> corering_status
 }
 
 /// Makes all previously acknowledged writes durable, whatever their durability level.
-/// Over a connection, it fails once with OUTCOME_UNKNOWN if a failover may have lost some.
+/// Over a connection, it fails with OUTCOME_UNKNOWN if some may be lost, until that error was received.
 ///
 /// Owns: nothing.
 /// Writes: nothing.

@@ -346,3 +346,15 @@ with open_it() as db:
         # The calls would time out after 30 s.
         deadline = time.monotonic() + 25
         assert [process.wait(deadline - time.monotonic()) for process in waiting] == [-signal.SIGINT] * len(waiting)
+
+
+@pytest.mark.parametrize(("kept", "cause"), [(None, "no"), ("other", "another"), ("link/archive", None)])
+def test_a_guest_warns_if_the_owner_does_not_write_its_archive(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, kept: str | None, cause: str | None
+) -> None:
+    (tmp_path / "link").symlink_to(tmp_path)
+    path, archive = tmp_path / "db", tmp_path / "archive"
+    with corering.open(path, shared=True, keep_log=kept and tmp_path / kept), corering.open(path, shared=True, keep_log=archive) as guest:
+        guest.put(b"key", b"value")
+    expected = [f"{cause} keep_log"] if cause else []
+    assert [text.rpartition(" has ")[2] for text in caplog.messages if "receives no commits" in text] == expected

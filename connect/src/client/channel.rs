@@ -27,7 +27,7 @@ use crate::engine::runtime::host::SystemClock;
 use crate::engine::slots::SLOTS;
 use crate::engine::wire::Wire;
 use crate::groups::is_unavailable;
-use crate::protocol::{Effect, Header, NODES_NOTICE, ReplyFrame, Request, UNSYNCED_NOTICE, Welcome};
+use crate::protocol::{ARCHIVE_NOTICE, Effect, Header, NODES_NOTICE, ReplyFrame, Request, UNSYNCED_NOTICE, Welcome};
 use crate::signals::without_signals;
 use crate::status::corering_status::*;
 use crate::{Error, Result};
@@ -485,11 +485,13 @@ impl Channel {
                 link.liveness = self.dialer.add_nodes(&String::from_utf8_lossy(nodes));
                 continue;
             }
+            if let (ARCHIVE_NOTICE, Ok(path)) = (id, &result) {
+                self.dialer.check_archive(path);
+                continue;
+            }
             if let (UNSYNCED_NOTICE, Ok(notice)) = (id, &result) {
-                state
-                    .calls
-                    .unsynced
-                    .on_notice(Wire::from_wire(notice).ok_or_else(Error::malformed)?, &self.dialer.losses);
+                let notice = Wire::from_wire(notice).ok_or_else(Error::malformed)?;
+                state.calls.unsynced.on_notice(notice, self.dialer.identity.served(), &self.dialer.losses);
                 continue;
             }
             self.replies.fetch_add(1, Relaxed);

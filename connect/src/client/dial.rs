@@ -389,6 +389,17 @@ impl Dialer {
         .inspect(|_| _ = self.first_nodes.get_or_init(Vec::new))
     }
 
+    /// Warns if this process has asked for another log archive than the directory's owner keeps.
+    pub fn check_archive(&self, kept: &[u8]) {
+        if let Target::Directory { options: Some(Options { keep_log: Some(wanted), .. }), .. } = &self.target
+            && crate::shared::archive_name(wanted) != kept
+        {
+            let (wanted, kept) = (wanted.display(), if kept.is_empty() { "no" } else { "another" });
+            self.messages
+                .warn(&format!("{wanted} receives no commits, because the directory's owner has {kept} keep_log"));
+        }
+    }
+
     fn greet(&self, state: &mut DialState, mut link: Link, deadline: Instant) -> Result<Dialed> {
         state.generation += 1;
         let hello = Hello {

@@ -39,6 +39,11 @@ impl Served {
         self.run != earlier.run
     }
 
+    /// Whether the server has restarted without any commit of the run `earlier`, as it does from an older copy of its files.
+    pub fn lacks_run(&self, earlier: &Served) -> bool {
+        self.is_later_run(earlier) && self.recovered <= earlier.start
+    }
+
     /// The last commit up to a version of this run. The number at which a run starts is none.
     pub fn last_commit_at(&self, version: CommitTs) -> CommitTs {
         if version > self.start { version } else { version.min(self.recovered) }

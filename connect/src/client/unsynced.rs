@@ -5,20 +5,23 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
+use super::identity::Served;
 use crate::status::corering_status::{self, CORERING_ERROR_OUTCOME_UNKNOWN};
 use crate::{Error, Result};
 
-/// The failure domain that holds such writes of a channel.
+/// The failure domain that holds such writes of a channel, and a single server's run that acknowledged them.
 #[derive(Default)]
-pub struct Unsynced(Option<u64>);
+pub struct Unsynced(Option<(u64, Option<Served>)>);
 
 impl Unsynced {
     pub fn needs_sync(&self) -> bool {
         self.0.is_some()
     }
 
-    pub fn on_notice(&mut self, (domain, has_writes): (u64, bool), losses: &Losses) {
-        if std::mem::replace(&mut self.0, has_writes.then_some(domain)).is_some_and(|earlier| earlier != domain) {
+    pub fn on_notice(&mut self, (domain, has_writes): (u64, bool), served: Option<Served>, losses: &Losses) {
+        if let Some((earlier_domain, earlier)) = std::mem::replace(&mut self.0, has_writes.then_some((domain, served)))
+            && (earlier_domain != domain || served.zip(earlier).is_some_and(|(now, earlier)| now.lacks_run(&earlier)))
+        {
             losses.found.fetch_add(1, SeqCst);
         }
     }
@@ -69,7 +72,7 @@ mod tests {
             (&[(1, true), (2, true), (2, false), (3, false)], true),
         ] {
             let (mut unsynced, losses) = (Unsynced::default(), Losses::default());
-            notices.iter().for_each(|notice| unsynced.on_notice(*notice, &losses));
+            notices.iter().for_each(|notice| unsynced.on_notice(*notice, None, &losses));
             let (sync, in_flight) = (|| losses.check(losses.reported()), losses.reported());
             let (abandoned, delivered) = (sync(), sync().inspect_err(|error| losses.note_delivery(error.status)));
             let failed = [abandoned, delivered, losses.check(in_flight), sync()].map(|result| result.is_err());

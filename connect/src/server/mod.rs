@@ -37,7 +37,9 @@ use crate::engine::replication::ReadLevel;
 use crate::engine::runtime::{Executor, LocalFuture};
 use crate::engine::wire::Wire;
 use crate::engine::{Client, Durability, Engine, KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
-use crate::protocol::{FRAME_BYTES_MAX, Hello, NODES_NOTICE, SKIPS_DAMAGE, VERSION, Welcome, take_frame};
+use crate::protocol::{
+    ARCHIVE_NOTICE, FRAME_BYTES_MAX, Hello, NODES_NOTICE, SKIPS_DAMAGE, VERSION, Welcome, take_frame,
+};
 use crate::status::corering_status::*;
 use crate::{Error, Result};
 
@@ -121,6 +123,11 @@ pub trait Host {
 
     /// The addresses of a cluster's nodes, separated by spaces, unless the client has got the same before.
     fn changed_nodes(&self) -> Option<String> {
+        None
+    }
+
+    /// The content of an [`ARCHIVE_NOTICE`], if clients may expect an archive of their own.
+    fn archive(&self) -> Option<Vec<u8>> {
         None
     }
 
@@ -223,6 +230,9 @@ pub fn serve<'a>(
                 request_bytes_max: session.host.request_bytes_max().min(FRAME_BYTES_MAX),
             };
             session.reply(1, Ok(welcome.to_wire()));
+            if let Some(path) = session.host.archive() {
+                session.reply(ARCHIVE_NOTICE, Ok(path));
+            }
             // What these reply is sent in the same poll.
             let replies = or(
                 receive_calls(&session, welcome.request_bytes_max),

@@ -210,7 +210,11 @@ fn a_sync_vouches_for_earlier_writes_after_a_kill_but_not_on_other_files() {
     let flags = [&FLAGS[..6], &["--durability", "none", "--unixsocket", &socket]].concat();
     let mut server = Server::start_logging(&dir, disk.healthy_dir(), &flags).unwrap();
     let db = corering_connect::Connection::connect(&format!("unix://{socket}"), Default::default()).unwrap();
-    for event in ["kill", "remount", "copy", "kill"] {
+    let older = disk.healthy_dir().join("older");
+    let copy = |from: &std::path::Path, to: &std::path::Path| {
+        assert!(std::process::Command::new("cp").arg("-aT").args([from, to]).status().unwrap().success());
+    };
+    for event in ["kill", "remount", "copy", "overwrite", "kill"] {
         db.put(corering_engine::Keyspace::DEFAULT, b"key", b"value", Default::default()).wait().unwrap();
         server.kill();
         if event == "remount" {
@@ -218,8 +222,16 @@ fn a_sync_vouches_for_earlier_writes_after_a_kill_but_not_on_other_files() {
         } else if event == "copy" {
             let original = dir.with_extension("old");
             std::fs::rename(&dir, &original).unwrap();
-            assert!(std::process::Command::new("cp").arg("-a").args([&original, &dir]).status().unwrap().success());
+            copy(&original, &dir);
+            copy(&original, &older);
             std::fs::remove_dir_all(original).unwrap();
+        } else if event == "overwrite" {
+            let (superblock, inode) = (dir.join(corering_engine::layout::SUPERBLOCK_FILE), dir.with_extension("kept"));
+            std::fs::rename(&superblock, &inode).unwrap();
+            std::fs::remove_dir_all(&dir).unwrap();
+            std::fs::create_dir(&dir).unwrap();
+            std::fs::rename(&inode, &superblock).unwrap();
+            copy(&older, &dir);
         }
         server = Server::start_logging(&dir, disk.healthy_dir(), &flags).unwrap();
         // Nobody receives the result of this one.
