@@ -8,7 +8,7 @@
 # topologies  runs the daemon's suites on a follower, on Paxos, and on one and three grown nodes.
 # failovers   checks through 1,000 failovers that each command takes effect once, and runs the long tests of groups.
 # migration   moves five million keys from a live Redis and a live Valkey, and times their import.
-# upgrade     upgrades a cluster of release 0.1.0 node by node under load. It needs root.
+# upgrade     upgrades clusters of each release node by node under load. It needs root.
 # growth      grows a cluster to five nodes and shrinks it again, under load and faults. It needs root.
 # groups      simulates a million transactions and 1,000 splits under faults, and a crash at each write of a split and a move.
 # seeds       repeats rounds of new seeds, fuzzing, crash tests, real-disk tests and failovers. No round starts after MINUTES.
@@ -118,18 +118,27 @@ run_in_namespaces() {
     PYTHONDONTWRITEBYTECODE=1 "${PYTHON:-python3}" "benches/server/$1" "${@:2}"
 }
 
-soak_upgrade() {
-    local commit=2d3b80d
-    local source=$target/released-$commit
-    bash scripts/prepare.sh
-    bash scripts/build.sh
+# Prints the path of the daemon of a released commit.
+build_released() {
+    local source=$target/released-$1
     if [ ! -x "$source/target/release/corering" ]; then
         mkdir -p "$source"
-        git archive "$commit" | tar -x -C "$source"
-        (cd "$source" && CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_DEBUG=false cargo build --locked --release -p corering --target-dir target)
+        git archive "$1" | tar -x -C "$source"
+        (cd "$source" && CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_DEBUG=false cargo build --locked --release -p corering --target-dir target) || return
     fi
-    run_in_namespaces upgrade_users.py "$source/target/release/corering"
-    run_in_namespaces upgrade.py "$source/target/release/corering"
+    echo "$source/target/release/corering"
+}
+
+soak_upgrade() {
+    local released
+    bash scripts/prepare.sh
+    bash scripts/build.sh
+    released=$(build_released 2d3b80d)
+    run_in_namespaces upgrade_users.py "$released"
+    run_in_namespaces upgrade.py "$released"
+    released=$(build_released 517011c)
+    run_in_namespaces upgrade.py "$released"
+    run_in_namespaces upgrade.py "$released" --grow
 }
 
 soak_growth() {
