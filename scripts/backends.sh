@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.."
 target=${CARGO_TARGET_DIR:-$PWD/target}
 python=${PYTHON:-$target/python-test/clean/bin/python}
 built=$target/backends
-export CORERING_TEST_SERVER=$target/debug/corering CORERING_TEST_PROGRAMS=$built PYTHONDONTWRITEBYTECODE=1
+export CORERING_TEST_SERVER=$target/debug/corering CORERING_TEST_PROGRAMS=$built
 case ${1:-} in
     part) tests=(tests/native_suites.py::test_suite\[{basic.c,services.cpp}.test\] tests/test_{transactions,watch}.py)
         tests+=(tests/test_prepared.py::test_a_load_{over_groups_waits_only_for_its_own_keys,that_one_group_refuses_commits_in_none})
@@ -25,6 +25,7 @@ ln -sf "$target/debug/libcorering.so" "$built/libcorering.so.0"
 cc -shared -fPIC -D_GNU_SOURCE -Iinclude bindings/c/tests/backend.c -o "$built/backend.so"
 for source in bindings/c/tests/{basic,cursors,load,options,ranges,services,updates}.c bindings/cpp/tests/{accidents,basic,embedded,services}.cpp; do
     program=$built/${source##*/}.test
+    [[ ${tests[0]} = tests/native_suites.py || ${tests[*]} = *"[${program##*/}]"* ]] || continue
     [ -e "$program" ] && [ -z "$(find "$source" include bindings/c/tests/check.h -newer "$program")" ] && continue
     if [[ $source = *.cpp ]]; then compiler=(c++ -std=c++17); else compiler=(cc); fi
     "${compiler[@]}" -D_GNU_SOURCE -pthread -Iinclude "$source" -o "$program" "$built/libcorering.so.0" -Wl,-rpath,"$built"

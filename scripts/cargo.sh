@@ -14,6 +14,8 @@ shift 2
 [ "${CI:-}" != true ] || export CARGO_INCREMENTAL=0
 [ -z "${CORERING_JOBS:-}" ] || export CARGO_BUILD_JOBS=$CORERING_JOBS
 
+export RUSTC_WRAPPER=${RUSTC_WRAPPER:-$PWD/scripts/rustc-tests.sh}
+
 # Every selection gets the engine as programs link it, plus the canaries: planted bugs that tests must find.
 selection=(--no-default-features --features corering-features/canaries)
 if [ "$packages" = all ]; then

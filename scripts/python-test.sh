@@ -63,7 +63,7 @@ cd "$work/run/bindings/python"
 
 # Test unmodified Redis clients and task queues against the daemon.
 cd "$root/daemon/tests/redis_py"
-PYTHONDONTWRITEBYTECODE=1 "$work/clean/bin/python" -m pytest -q -p no:cacheprovider -W error --ignore test_own_cache.py
+"$work/clean/bin/python" -m pytest -q -p no:cacheprovider -W error --ignore test_own_cache.py
 # Installed last, because redis-py parses all replies with hiredis once it is present.
 $install --find-links "$work/test-dist" hiredis
-PYTHONDONTWRITEBYTECODE=1 "$work/clean/bin/python" -m pytest -q -p no:cacheprovider -W error test_own_cache.py test_collections.py
+"$work/clean/bin/python" -m pytest -q -p no:cacheprovider -W error test_own_cache.py test_collections.py

@@ -16,3 +16,7 @@ peers=${CARGO_TARGET_DIR:-$PWD/target}/peers-conda
 PATH=$PATH:${CARGO_TARGET_DIR:-$PWD/target}/nextest-conda/bin
 # Most tests wait for disks, sockets and timers. Those that only compute take two of these threads (.config/nextest.toml).
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((2 * $(nproc)))}
+
+# Hundreds of short Python processes would each compile their imports again.
+unset PYTHONDONTWRITEBYTECODE
+export PYTHONPYCACHEPREFIX=${CARGO_TARGET_DIR:-$PWD/target}/pycache
