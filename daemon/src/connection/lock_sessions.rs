@@ -5,7 +5,7 @@
 //! locks that it loses.
 //! Does not: keep bound sessions alive. The housekeeping task of the connection's thread does.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,9 +15,13 @@ use parking_lot::Mutex;
 
 use super::registry::ClientInfo;
 
+const UNDELIVERED_MAX: usize = 4096;
+
 #[derive(Default)]
 pub struct LockSessions {
     users: Mutex<HashMap<SessionId, Vec<Arc<ClientInfo>>>>,
+    /// The latest losses of sessions without a user, whose node may be cut off for the moment.
+    undelivered: Mutex<VecDeque<LockLost>>,
     /// The owner of each bound session: the last connection that bound it.
     owners: Mutex<HashMap<SessionId, u64>>,
     /// Sessions whose connection has closed, each with a unique number for that event.
@@ -90,8 +94,25 @@ impl LockSessions {
         is_same
     }
 
+    /// Tells the users of a session what it has lost while it had none.
+    pub fn notify_undelivered(&self, session: SessionId) {
+        let mut missed = Vec::new();
+        self.undelivered.lock().retain(|lost| {
+            missed.extend((lost.session == session).then(|| lost.clone()));
+            lost.session != session
+        });
+        missed.iter().for_each(|lost| self.notify_lock_lost(lost));
+    }
+
     pub fn notify_lock_lost(&self, lost: &LockLost) {
         let users = self.users.lock();
+        if !users.contains_key(&lost.session) {
+            let mut undelivered = self.undelivered.lock();
+            if undelivered.len() == UNDELIVERED_MAX {
+                undelivered.pop_front();
+            }
+            undelivered.push_back(lost.clone());
+        }
         for client in users.get(&lost.session).into_iter().flatten() {
             if client.protocol() == Protocol::Resp3 {
                 client.mailbox.put(encode_lock_lost(lost));

@@ -226,3 +226,24 @@ fn a_failover_skips_no_stream_entry_and_keeps_no_lock_of_a_closed_connection() {
     drop(holder);
     assert!(writer.cmd("LOCK.ACQUIRE door WAIT 20000").as_array().is_some());
 }
+
+#[test]
+fn a_client_whose_node_was_silent_learns_of_the_lock_that_it_has_lost() {
+    let cluster = Cluster::new(&["--failover", "2000"]);
+    let (leader, follower) = leader_and_follower(&cluster);
+    let mut holder = connect(&cluster, follower, &["HELLO 3", "SESSION.OPEN TTL 2000 BIND 0", "LOCK.ACQUIRE name"]);
+    let node = cluster.nodes[follower].as_ref().unwrap();
+    node.signal("STOP");
+    let _rival = connect(&cluster, leader, &["SESSION.OPEN BIND 0", "LOCK.ACQUIRE name WAIT 60000"]);
+    node.signal("CONT");
+    assert!(holder.raw_reply().unwrap().starts_with(b">3\r\n$9\r\nlock-lost\r\n$4\r\nname\r\n"));
+}
+
+#[test]
+fn the_status_names_a_node_with_another_failover_timeout() {
+    let mut cluster = Cluster::unstarted(&[]);
+    cluster.start(0, &["--failover", "2000"]);
+    let invitation = cluster.invitation("start");
+    cluster.start(1, &["--failover", "9000", "--join", &invitation]);
+    until("the warning", || cluster.run(&["cluster"]).is_ok_and(|text| text.contains("the setting failover differs")));
+}

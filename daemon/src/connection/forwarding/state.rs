@@ -207,7 +207,10 @@ impl Session {
 
     /// At a leader: resumes what the session did at an earlier one.
     pub async fn restore(&mut self, state: LeaderState) {
-        state.lock_session.into_iter().for_each(|key| self.use_lock_session(key));
+        if let Some(key) = state.lock_session {
+            self.use_lock_session(key);
+            self.shared().lock_sessions.notify_undelivered(key.id);
+        }
         for BoundSession { key, grace_ms } in state.bound {
             self.bind_lock_session(key, Duration::from_millis(grace_ms));
         }
