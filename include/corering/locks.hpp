@@ -75,7 +75,8 @@ public:
     std::uint64_t hold(bytes name, std::uint64_t token, milliseconds ttl) {
         const std::lock_guard<std::mutex> held(mutex_);
         const milliseconds every = std::max(ttl / 3, milliseconds(1));
-        locks_.emplace(++last_, tracked_lock{std::string(name), token, every, clock::now() + every, false, CORERING_OK});
+        const auto now = clock::now();
+        locks_.emplace(++last_, tracked_lock{std::string(name), token, every, now + every, now, false, CORERING_OK});
         changed_.notify_all();
         return last_;
     }
@@ -103,7 +104,17 @@ public:
     status lost(std::uint64_t number) const {
         const std::lock_guard<std::mutex> held(mutex_);
         const auto found = locks_.find(number);
-        return found != locks_.end() && found->second.lost != CORERING_OK ? found->second.lost : lost_;
+        const tracked_lock *const one = found != locks_.end() ? &found->second : nullptr;
+        const status known = one && one->lost != CORERING_OK ? one->lost : lost_;
+        if (known != CORERING_OK || stopped_ || !unanswered_since_) {
+            return known;
+        }
+        const auto overdue = [](clock::time_point since, milliseconds every) {
+            return std::chrono::duration_cast<milliseconds>(clock::now() - since) / 3 > every;
+        };
+        const bool may_have_expired = overdue(*unanswered_since_, every_) ||
+                                      (one && overdue(std::max(*unanswered_since_, one->granted), one->every));
+        return may_have_expired ? status(CORERING_ERROR_DISCONNECTED) : known;
     }
     void stop() {
         const std::lock_guard<std::mutex> held(mutex_);
@@ -114,6 +125,7 @@ public:
     void run(corering_db *db, const corering_session &session, milliseconds every) {
         auto due = clock::now() + every;
         std::unique_lock<std::mutex> held(mutex_);
+        every_ = every;
         while (!stopped_) {
             auto next = due;
             for (const auto &one : locks_) {
@@ -125,9 +137,7 @@ public:
                 continue;
             }
             if (now >= due) {
-                held.unlock();
-                const status code = corering_session_keep_alive(db, &session);
-                held.lock();
+                const status code = ask(held, [&] { return corering_session_keep_alive(db, &session); });
                 if (code < 0 && !corering_status_is_retryable(code)) {
                     lost_ = code;
                     return;
@@ -144,9 +154,22 @@ private:
         std::uint64_t token;
         milliseconds every;
         clock::time_point due;
+        clock::time_point granted;
         bool upgrading;
         status lost;
     };
+
+    /* Sends a renewal without the mutex. */
+    template <class Call> status ask(std::unique_lock<std::mutex> &held, Call call) {
+        unanswered_since_ = unanswered_since_.value_or(clock::now());
+        held.unlock();
+        const status code = call();
+        held.lock();
+        if (code >= 0 || !corering_status_is_retryable(code)) {
+            unanswered_since_.reset();
+        }
+        return code;
+    }
 
     void renew(std::unique_lock<std::mutex> &held, clock::time_point now, corering_db *db,
                const corering_session &session) {
@@ -159,10 +182,9 @@ private:
         }
         for (const auto &one : due) {
             const tracked_lock &then = one.second;
-            held.unlock();
-            const status code =
-                corering_lock_renew(db, &session, then.name.data(), then.name.size(), then.token, nullptr);
-            held.lock();
+            const status code = ask(held, [&] {
+                return corering_lock_renew(db, &session, then.name.data(), then.name.size(), then.token, nullptr);
+            });
             if (code < 0 && !corering_status_is_retryable(code)) {
                 /* The lock is lost, unless it was released meanwhile or an upgrade changed its
                  * token. */
@@ -180,6 +202,9 @@ private:
     std::uint64_t last_ = 0;
     bool stopped_ = false;
     status lost_ = CORERING_OK;
+    milliseconds every_{};
+    /* The start of the first renewal since the last one that was answered. */
+    std::optional<clock::time_point> unanswered_since_{};
 };
 
 } // namespace detail

@@ -201,6 +201,17 @@ def test_the_event_loop_runs_while_the_server_does_not_answer(server: Server) ->
     asyncio.run(main())
 
 
+@pytest.mark.parametrize(("session_ttl", "lock_ttl"), [(2, None), (600, 2)])
+def test_a_lock_counts_as_lost_while_its_renewals_get_no_answer(server: Server, session_ttl: int, lock_ttl: int | None) -> None:
+    with corering.connect(server.url, timeout=600) as db, db.session(ttl=session_ttl) as session:
+        with session.lock("name", ttl=lock_ttl) as lock:
+            server.kill()
+            lost = until(lambda: lock.lost)
+            server.start()
+            until(lambda: lock.lost is None)
+        assert isinstance(lost, corering.DisconnectedError)
+
+
 def test_no_awaited_call_blocks_the_event_loop(server: Server) -> None:
     async def enter(manager: Any) -> None:
         async with manager:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 import weakref
 from typing import TYPE_CHECKING, Callable, Optional
 
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 class Hold:
     """One session's hold on a lock, through one `Lock` object."""
 
-    __slots__ = ("__weakref__", "count", "lost", "name", "session", "token", "ttl", "upgrading")
+    __slots__ = ("__weakref__", "count", "granted_at", "lost", "name", "session", "token", "ttl", "upgrading")
 
     def __init__(self, session: Session, name: bytes, ttl: Optional[float]) -> None:
         self.session, self.name, self.ttl = session, name, ttl
@@ -23,6 +24,7 @@ class Hold:
         self.count = 0
         self.upgrading = False
         self.lost: Optional[Error] = None
+        self.granted_at = time.monotonic()
 
 
 class Parties:
@@ -58,7 +60,7 @@ class Parties:
     def thread_session(self) -> Session:
         """The calling thread's session, replaced if it was lost."""
         own_session = self.current()
-        if own_session is None or own_session.lost is not None:
+        if own_session is None or own_session._keep_alive.lost is not None:
             own_session = self._new()
             self._local.binding = _ThreadBinding(self, own_session)
         return own_session
@@ -105,7 +107,7 @@ class Parties:
         with self._mutex:
             while self._idle:
                 session = self._idle.pop()
-                if session.lost is None:
+                if session._keep_alive.lost is None:
                     return session
                 self._all.discard(session)
         session = self._create_session()
@@ -116,7 +118,7 @@ class Parties:
     def _recycle_if_idle(self, session: Session) -> None:
         if session.thread_bound or session.uses > 0:
             return
-        if session.lost is None and len(self._idle) < self.IDLE_MAX:
+        if session._keep_alive.lost is None and len(self._idle) < self.IDLE_MAX:
             self._idle.append(session)
         else:
             self._all.discard(session)

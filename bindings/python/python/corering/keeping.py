@@ -12,7 +12,7 @@ import math
 import threading
 import time
 import weakref
-from typing import TYPE_CHECKING, Any, Optional
+from typing import TYPE_CHECKING, Any, Callable, Optional
 
 from ._native import ffi, lib
 from .errors import Error, error, last_error
@@ -37,6 +37,15 @@ class KeepAliveThread:
         self._retired: list[Any] = []
         self._wake_at = math.inf
         self._running = False
+        #: The start of the first renewal since the last one that was answered.
+        self.unanswered_since = math.inf
+
+    def ask(self, renew: Callable[..., int], *arguments: object) -> int:
+        self.unanswered_since = min(self.unanswered_since, time.monotonic())
+        status = renew(self.db, *arguments)
+        if status >= 0 or _is_permanent_error(status):
+            self.unanswered_since = math.inf
+        return status
 
     def renew_lock(self) -> None:
         # Reentrant, since the garbage collector may run while it is held and call `KeepAlive.stop`.
@@ -95,7 +104,8 @@ class KeepAlive:
 
     def __init__(self, thread: KeepAliveThread, key: Any, ttl: float) -> None:
         self._thread, self.key, self._ttl = thread, key, ttl
-        self._due = time.monotonic() + ttl / 3
+        self._opened_at = time.monotonic()
+        self._due = self._opened_at + ttl / 3
         self.lost: Optional[Error] = None
         #: When each hold is due for renewal. A hold without references can never be released, so it
         #: is no longer renewed.
@@ -109,6 +119,13 @@ class KeepAlive:
     def stop(self, ends_session: bool = False) -> None:
         self._is_active = False
         self._thread.remove(self, ends_session)
+
+    def overdue(self, hold: Optional[Hold] = None) -> Optional[Error]:
+        """An error while renewals have had no answer for the time to live of the session, or of `hold`."""
+        since, ttl = (self._opened_at, self._ttl) if hold is None else (hold.granted_at, hold.ttl or math.inf)
+        if self._is_active and time.monotonic() > max(since, self._thread.unanswered_since) + ttl:
+            return error(lib.CORERING_ERROR_DISCONNECTED, f"no renewal was answered for {ttl:g} s, so others may hold the lock")
+        return None
 
     def hold(self, hold: Hold, ttl: float) -> None:
         with self._thread.lock:
@@ -126,7 +143,7 @@ class KeepAlive:
             return math.inf
         now = time.monotonic()
         if now >= self._due - self._ttl / 6:
-            status = lib.corering_session_keep_alive(self._thread.db, self.key)
+            status = self._thread.ask(lib.corering_session_keep_alive, self.key)
             if _is_permanent_error(status):
                 # Unless it was closed meanwhile.
                 if self._is_active:
@@ -144,7 +161,7 @@ class KeepAlive:
         return next_due
 
     def _renew(self, hold: Hold, token: int) -> None:
-        status = lib.corering_lock_renew(self._thread.db, self.key, hold.name, len(hold.name), token, ffi.NULL)
+        status = self._thread.ask(lib.corering_lock_renew, self.key, hold.name, len(hold.name), token, ffi.NULL)
         if _is_permanent_error(status):
             lost = last_error(status)
             with self._thread.lock:

@@ -114,8 +114,8 @@ class Session:
 
     @property
     def lost(self) -> Optional[Error]:
-        """The error with which the keep-alive failed, or None."""
-        return self._keep_alive.lost
+        """The error with which the keep-alive failed, or None. See `Lock.lost`."""
+        return self._keep_alive.lost or self._keep_alive.overdue()
 
     def next_loss(self, timeout: Optional[Span] = None) -> Optional[Loss]:
         """Waits for the next hold that the session lost. Returns None after `timeout` seconds.
@@ -333,11 +333,12 @@ class Lock:
     @property
     def lost(self) -> Optional[Error]:
         """The error with which renewing the lock or its session failed, or None. A loss is detected
-        with a delay.
+        with a delay. A `DisconnectedError` means that no renewal was answered for a ttl; it goes away if
+        the lock turns out to be held still.
         """
         hold = self._hold()
         if hold is not None:
-            return hold.lost or hold.session.lost
+            return hold.lost or hold.session.lost or hold.session._keep_alive.overdue(hold)
         return self._session_source.lost if isinstance(self._session_source, Session) else None
 
     @property
