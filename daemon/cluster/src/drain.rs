@@ -13,6 +13,7 @@
 use std::sync::Arc;
 
 use corering_engine::raft::{FeatureLevel, Member, Members, RaftGroup as _, ReplicaId};
+use corering_engine::runtime::peers::NodeId;
 
 use super::node::Node;
 use super::node_info::{NodeInfo, is_drained, may_vote};
@@ -57,6 +58,22 @@ fn plan_drain(members: &Members, caught_up: &[ReplicaId], target: &Member) -> Re
     Ok(next)
 }
 
+/// One of the `broken` links, if they leave no working voter of `members` that reaches a quorum.
+fn link_against_quorum(
+    members: &Members,
+    caught_up: &[ReplicaId],
+    broken: &[(NodeId, NodeId)],
+) -> Option<(NodeId, NodeId)> {
+    let voters = members.iter().filter(|member| member.is_voter);
+    let working = voters.clone().filter(|it| caught_up.contains(&it.id) && !is_drained(it)).map(|it| it.node);
+    let is_broken = |&(one, other): &(NodeId, NodeId)| {
+        one != other && [(one, other), (other, one), (one, one), (other, other)].iter().any(|it| broken.contains(it))
+    };
+    let links_of = |node| working.clone().map(move |other| (node, other));
+    let has_quorum = |node| 2 * links_of(node).filter(|link| !is_broken(link)).count() > voters.clone().count();
+    if working.clone().any(has_quorum) { None } else { working.clone().flat_map(links_of).find(is_broken) }
+}
+
 /// Drains the named node. If that is the leader, it transfers leadership, and the operator's tool
 /// repeats the command at the new leader.
 pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
@@ -73,15 +90,11 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     }
     let next = plan_drain(&status.members, &caught_up, target).map_err(Refusal::Refused)?;
     let number = target.node;
-    if let Some((one, other)) = node.broken_links(&status).into_iter().find(|link| ![link.0, link.1].contains(&number))
+    if target.is_voter
+        && let Some((one, other)) = link_against_quorum(&next, &caught_up, &node.groups.broken_links())
     {
-        // A quorum without this node has at most one end of the link.
-        caught_up.retain(|id| status.members.iter().all(|member| member.id != *id || member.node != other));
-        plan_drain(&status.members, &caught_up, target).map_err(|_| {
-            Refusal::Refused(format!(
-                "writes would stop without node {number}: the link of nodes {one} and {other} is broken"
-            ))
-        })?;
+        let cause = format!("the link of nodes {} and {} is broken", one.min(other), one.max(other));
+        return Err(Refusal::Refused(format!("writes would stop without node {number}: {cause}")));
     }
     if target.id == status.id {
         let successor = leadership_transfer::best_successor(node, &status).filter(|successor| !is_drained(successor));
@@ -142,8 +155,6 @@ pub fn step_down_if_drained(node: &Arc<Node>) {
 
 #[cfg(test)]
 mod tests {
-    use corering_engine::runtime::peers::NodeId;
-
     use super::*;
 
     /// One letter per node: `v` voter, `f` learner, `r` reader. Upper case means drained. Node 0 is
@@ -178,6 +189,28 @@ mod tests {
             ("fv", &[], "Fv"),
         ] {
             assert_eq!(planned(nodes, unresponsive).as_deref(), Ok(after), "{nodes}, unresponsive: {unresponsive:?}");
+        }
+    }
+
+    #[test]
+    fn some_remaining_voter_must_reach_a_quorum() {
+        for (voters, broken, is_safe) in [
+            (3, &[(0, 1)][..], true),
+            (3, &[(2, 1)], false),
+            (3, &[(2, 2)], false),
+            (5, &[(1, 2), (1, 3), (1, 4)], true),
+            (5, &[(1, 2), (2, 3), (3, 4), (4, 1)], false),
+        ] {
+            let member = |id: u16| Member {
+                id: ReplicaId(id.into()),
+                node: NodeId(id),
+                is_voter: true,
+                metadata: Vec::new().into(),
+            };
+            let (members, others) =
+                ((0..voters).map(member).collect(), Vec::from_iter((1..voters.into()).map(ReplicaId)));
+            let links = Vec::from_iter(broken.iter().map(|&(one, other)| (NodeId(one), NodeId(other))));
+            assert_eq!(link_against_quorum(&members, &others, &links).is_none(), is_safe, "{broken:?}");
         }
     }
 
