@@ -48,6 +48,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["others"] = others.iter().map(|(_, info)| info.to_json()).collect();
     message["refuses_writes"] = node.peers.access.service().is_some_and(|service| service.refuses_writes()).into();
     message["replicas"] = node.peers.access.configured.settings.replicas.into();
+    message["failover"] = (node.failover.as_millis() as u64).into();
     message["run"] = node.run.into();
     message["makes_backups"] = node.makes_backups().into();
     message["unreachable"] = unreachable_nodes(node).iter().map(|number| number.0).collect();
@@ -101,16 +102,32 @@ pub(super) fn publish_results(node: &Node) {
     }
 }
 
-/// Warnings for the status of a cluster with one group. With several, the nodes' reports have their settings.
-pub(super) fn unequal_replicas(node: &Node) -> impl Iterator<Item = String> {
-    let own = u64::from(node.peers.access.configured.settings.replicas);
-    node.peers.others().into_iter().filter(|_| !node.groups.is_grown()).filter_map(move |(number, info)| {
-        let (number, other) = (number?, node.peers.peer(&info.key).replicas.filter(|other| *other != own)?);
-        let own_number = node.groups.own_node()?;
-        Some(format!(
-            "the setting replicas differs between nodes: node {number} has {other}, and node {own_number} has {own}"
-        ))
+/// Warnings for the status. With several groups, the nodes' reports have their `replicas`.
+pub(super) fn unequal_settings(node: &Node) -> impl Iterator<Item = String> {
+    node.peers.others().into_iter().flat_map(move |(number, info)| {
+        let (peer, replicas) = (node.peers.peer(&info.key), node.peers.access.configured.settings.replicas);
+        let settings = [
+            ("replicas", replicas.into(), peer.replicas.filter(|_| !node.groups.is_grown())),
+            ("failover", node.failover.as_millis() as u64, peer.failover_ms),
+        ];
+        settings.into_iter().filter_map(move |(name, own, other)| {
+            let (number, own_number, other) = (number?, node.groups.own_node()?, other.filter(|other| *other != own)?);
+            Some(format!(
+                "the setting {name} differs between nodes: node {number} has {other}, and node {own_number} has {own}"
+            ))
+        })
     })
+}
+
+/// A warning for the status, if no end of some link can report its state.
+pub(super) fn unreported_links(node: &Node) -> Option<String> {
+    let older = Vec::from_iter(node.peers.others().into_iter().filter_map(|(number, info)| {
+        let peer = node.peers.peer(&info.key);
+        let is_older = peer.is_legacy || peer.checked_at.is_some() && peer.failover_ms.is_none();
+        number.filter(|_| is_older).map(|number| number.to_string())
+    }));
+    let effect = "a broken link between them is not seen, so fewer voters may be able to fail than is shown";
+    (older.len() > 1).then(|| format!("nodes {} run an older release: {effect}", older.join(", ")))
 }
 
 fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
@@ -132,6 +149,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| peer.makes_backups = message["makes_backups"] == true);
     peers.update_peer(from, |peer| peer.disk_fault = message["disk_fault"].as_str().map(str::to_owned));
     peers.update_peer(from, |peer| peer.replicas = message["replicas"].as_u64());
+    peers.update_peer(from, |peer| peer.failover_ms = message["failover"].as_u64());
     // Older releases send no such list.
     let missed = serde_json::from_value::<Vec<u16>>(message["unreachable"].clone()).unwrap_or_default();
     let is_missed = node.groups.own_node().is_some_and(|own| missed.contains(&own.0));

@@ -62,7 +62,7 @@ pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKi
         let unequal = weaker.map(|what| (&other_name, what, &own_name));
         if let Some((weak, what, strong)) = unequal.or(stronger.map(|what| (&own_name, what, &other_name))) {
             let text =
-                format!("{weak} {what}, unlike {strong}: {strong} rejects its clients while {weak} is the leader");
+                format!("{weak} {what}, unlike {strong}: clients of {strong} may fail while {weak} is the leader");
             problems.insert((number, ProblemKind::Protection), text);
         } else if peer.has_other_users {
             let text = format!("{other_name} and {own_name} have different users, passwords or TLS settings");

@@ -323,7 +323,7 @@ impl Node {
     }
 
     /// Those between voters that respond. Each has this node first, or else its lower one.
-    pub(crate) fn broken_links(&self, status: &RaftStatus) -> Vec<(NodeId, NodeId)> {
+    fn broken_links(&self, status: &RaftStatus) -> Vec<(NodeId, NodeId)> {
         let responds = |member: &&Member| member.id == status.id || !members::is_unresponsive(status, member);
         let voters = status.members.iter().filter(|member| member.is_voter).filter(responds);
         let is_voter = |node| voters.clone().any(|member| member.node == node);
@@ -461,7 +461,7 @@ impl Cluster for Node {
             let named = |group| Some(format!("node {} has a damaged table in group {group}; see its log", node?));
             weak.extend(groups.into_iter().filter_map(named));
         }
-        weak.extend(super::health::unequal_replicas(self));
+        weak.extend(super::health::unequal_settings(self).chain(super::health::unreported_links(self)));
         let links = if self.groups.is_grown() { Vec::new() } else { self.broken_links(&status) };
         for (one, other) in &links {
             weak.push(format!("the link of nodes {one} and {other} is broken, although both are running"));

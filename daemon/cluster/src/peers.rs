@@ -64,8 +64,9 @@ pub struct PeerState {
     /// As its status says, if it leads the root group.
     pub are_writes_stopped: bool,
     pub makes_backups: bool,
-    /// Its setting. Older releases report none.
+    /// Its settings. Older releases report none.
     pub replicas: Option<u64>,
+    pub failover_ms: Option<u64>,
     /// The cause, if its disk is faulty.
     pub disk_fault: Option<String>,
     /// The node whose full disk makes one of the peer's data groups refuse writes.

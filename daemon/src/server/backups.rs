@@ -120,6 +120,9 @@ fn handle_request(mut client: UnixStream, source: &BackupSource, cluster: Option
             backup.map(|backup| as_json(&backup))
         }
     };
+    if let Err(failure) = &report {
+        tracing::error!(error.message = %failure, "a backup failed");
+    }
     let reply = match report {
         Ok(report) => json!({ "report": report }),
         Err(Failure { status, message }) => json!({ "status": status, "error": message }),

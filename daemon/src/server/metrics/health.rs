@@ -13,11 +13,20 @@ use crate::connection::shared::Shared;
 pub(super) fn is_ready(sources: &MetricSources) -> bool {
     !has_faulty_disk(sources)
         && match &sources.node {
-            Some((node, _)) => node.upgrade().is_some_and(|node| node.report().leader().is_some()),
+            Some((node, _)) => {
+                node.upgrade().is_some_and(|node| node.report().leader().is_some() && !misses_leader(&node))
+            }
             None => {
                 sources.server.upgrade().is_some_and(|it| !it.services.is_stopping() && !it.replica.is_incomplete())
             }
         }
+}
+
+/// Its heartbeats may still arrive.
+fn misses_leader(node: &Node) -> bool {
+    let leader = members::leader(&node.root_group.status()).map(|leader| leader.node);
+    let link = node.groups.own_node().zip(leader).filter(|(own, leader)| own != leader);
+    link.is_some_and(|link| node.groups.broken_links().contains(&link))
 }
 
 /// Any thread of such a server may come to wait for the disk, and hold a shard meanwhile.

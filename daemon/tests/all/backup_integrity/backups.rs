@@ -36,9 +36,9 @@ fn damage_that_only_a_backup_has_found_is_reported() {
     fill(&mut server.client());
     compact(&mut server.client());
     flip_bit(&home.largest_table("data/shard-0000/tables"), 100_000);
-    assert_eq!(metric(&server, "corering_damaged_blocks"), 0.0);
+    assert_eq!(metric(&server, r#"corering_damaged_blocks{shard="0"}"#), 0.0);
     assert_eq!(expect_failure(&home.run("backup", &["data", "image"], &[])).0, 2);
-    assert_eq!(metric(&server, "corering_damaged_blocks"), 1.0);
+    assert_eq!(metric(&server, r#"corering_damaged_blocks{shard="0"}"#), 1.0);
 }
 
 #[test]
