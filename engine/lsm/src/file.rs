@@ -61,6 +61,8 @@ pub struct TableFile {
     pub(super) sections: OnceLock<Sections>,
     /// The sections are damaged, and so is a block.
     pub(super) is_beyond_rebuild: AtomicBool,
+    /// The file no longer opens, but this handle can still read it.
+    pub(super) outlives_file: AtomicBool,
     pub(super) decryptor: Option<Box<Decryptor>>,
     /// One bit per block, set while it is verified and was resident when it was last read.
     pub(super) checked: Box<[AtomicU64]>,
@@ -103,6 +105,7 @@ impl Table {
         let file = TableFile {
             sections: OnceLock::new(),
             is_beyond_rebuild: AtomicBool::new(false),
+            outlives_file: AtomicBool::new(false),
             decryptor: decryptor.map(Box::new),
             path,
             map,

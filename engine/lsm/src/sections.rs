@@ -94,9 +94,22 @@ impl Table {
         Ok(())
     }
 
-    /// Whether the file's index or filter was found damaged, and one from its blocks is used instead.
-    pub fn has_rebuilt_index(&self) -> bool {
-        self.sections.get().is_some_and(|sections| sections.is_rebuilt)
+    /// Whether the file is damaged outside its blocks, so that a compaction can replace it without a loss.
+    pub fn needs_replacement(&self) -> bool {
+        self.outlives_file.load(Relaxed) || self.sections.get().is_some_and(|sections| sections.is_rebuilt)
+    }
+
+    /// Records that the file is missing, or damaged outside its blocks. It may wait for the disk.
+    pub fn record_failed_reopen(&self, error: &Error) {
+        // Its blocks may have changed too.
+        self.checked.iter().for_each(|word| word.store(0, Relaxed));
+        let has_blocks = self.map.read(self.data_len().saturating_sub(1) as usize, &mut [0]).is_ok();
+        // With a damaged index, a compaction would lose blocks that the next open can find.
+        let is_intact = |it: &Sections| !Arc::ptr_eq(&it.bytes, &self.map) || self.read_sections(None).is_ok();
+        let is_readable = !self.is_gap() && has_blocks && self.sections(OnMiss::Wait).is_ok_and(is_intact);
+        self.outlives_file.store(is_readable, Relaxed);
+        let remedy = if is_readable { "; a compaction will replace it" } else { "" };
+        self.report_damage(0, error, &format!("an SSTable in use is damaged or missing{remedy}"));
     }
 
     fn reserve_for_sections(&self) -> Option<IndexReservation> {

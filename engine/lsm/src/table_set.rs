@@ -129,9 +129,9 @@ impl Run {
         Ok(())
     }
 
-    /// Whether a table was written under another version of the hash ring, or has lost its index.
+    /// Whether a table was written under another version of the hash ring, or is damaged outside its blocks.
     pub fn needs_rewrite(&self, ring_version: u64) -> bool {
-        self.tables.iter().any(|table| table.meta().ring_version != ring_version || table.has_rebuilt_index())
+        self.tables.iter().any(|table| table.meta().ring_version != ring_version || table.needs_replacement())
     }
 
     /// Whether there is no other reference to the run or any of its tables.

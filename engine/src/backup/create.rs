@@ -30,6 +30,7 @@ use super::store::{BackupStore, backup_table_path, check_data_key, has_data};
 use super::{Backup, BackupOptions, BackupReport, LostRange};
 use crate::client::Client;
 use crate::encryption::copy_keyring;
+use crate::shard::follower::is_table_damage;
 
 type Tables = Vec<Arc<Table>>;
 
@@ -57,6 +58,8 @@ pub async fn create_backup(
         // Free the space of unfinished files. The database may be on the same disk.
         let _ = store.clear_unfinished();
     }
+    // A compaction replaces the tables that were found damaged.
+    client.shards().iter().for_each(|shard| shard.compaction.set());
     result
 }
 
@@ -103,6 +106,13 @@ pub(super) async fn write_backup(
             Rewrite { shard: shard.shard, ring_version: writer.ring_version, bottom: shard.tables.is_empty() };
         written.push(writer.write(Content::Keys(sources), rewrite).await?.0);
     }
+    for table in shards.iter().flat_map(|shard| shard.tables.tables()) {
+        // All at once, also those that the destination has: the database could not open again without them.
+        if let Some(error) = reopen(source, table).err().filter(is_table_damage) {
+            table.record_failed_reopen(&error);
+        }
+        copier.pause().await;
+    }
     let mut backup = BackupRoot { at, wall_ms, superblock, shards: Vec::new() };
     for (shard, newest) in shards.iter().zip(written) {
         backup.shards.push(writer.copy_tables(shard, newest, backup.at).await?);
@@ -147,6 +157,15 @@ struct BackupWriter<'a> {
 enum Content {
     Keys(Vec<Source>),
     Values(Vec<LiveValue>),
+}
+
+impl Content {
+    fn of(table: &Arc<Table>, all: &TableSet) -> Result<Content> {
+        Ok(match table.meta().has_values() {
+            true => Content::Values(live_values(all, table, 0..usize::MAX)?),
+            false => Content::Keys(vec![Source::Run(Run::new(vec![Arc::clone(table)]))]),
+        })
+    }
 }
 
 /// Parameters for tables that are written only for the backup.
@@ -246,25 +265,22 @@ impl BackupWriter<'_> {
             }
             Err(error) => tracing::warn!(%error, "a table of the earlier backup is damaged; copying it again"),
         }
-        // Reopen it, because an open table does not verify its index, or a block that it has read,
-        // a second time.
-        let from = ShardPaths::of(entry.shard).table(id);
-        let reopened = open_backup_table(self.source, &entry, &from)?;
+        let rewrite = Rewrite { shard: entry.shard, ring_version, bottom: false };
+        let reopened = match reopen(self.source, table) {
+            Err(_) if table.needs_replacement() => return self.write(Content::of(table, all)?, rewrite).await,
+            reopened => reopened?,
+        };
         match self.copier.check_unless_gap(&reopened).await {
             Err(error @ Error::Corrupt { .. }) => {
                 tracing::error!(%error, "a table of the database is damaged; the backup gets its intact blocks");
-                let rewrite = Rewrite { shard: entry.shard, ring_version, bottom: false };
-                let content = match table.meta().has_values() {
-                    true => Content::Values(live_values(all, &reopened, 0..usize::MAX)?),
-                    false => Content::Keys(vec![Source::Run(Run::new(vec![Arc::clone(&reopened)]))]),
-                };
-                let written = self.write(content, rewrite).await;
+                let written = self.write(Content::of(&reopened, all)?, rewrite).await;
                 // So that it is reported, and a replica is rebuilt.
                 table.adopt_damage(&reopened);
                 return written;
             }
             checked => checked?,
         }
+        let from = ShardPaths::of(entry.shard).table(id);
         let name = entry.file_name();
         let unfinished = BackupStore::unfinished(&name);
         match self.copier.link_or_copy(self.source, &from, &self.store.fs, &unfinished).await? {
@@ -287,6 +303,12 @@ impl BackupWriter<'_> {
         self.copier.check_unless_gap(&open_backup_table(fs, table, &path)?).await?;
         Ok(true)
     }
+}
+
+/// An open table does not verify its footer, its index, or a block that it has read, a second time.
+fn reopen(source: &Arc<dyn Fs>, table: &Table) -> Result<Arc<Table>> {
+    let entry = describe_table(table);
+    open_backup_table(source, &entry, &ShardPaths::of(entry.shard).table(entry.meta.id))
 }
 
 fn describe_table(table: &Table) -> BackupTable<'_> {

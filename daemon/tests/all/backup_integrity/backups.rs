@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use corering_engine::format::footer::FOOTER_LEN;
 use corering_resp::Value;
 
 use super::{KEYS, TestDir, compact, fill, flip_bit, metric, value_of};
@@ -39,6 +40,46 @@ fn damage_that_only_a_backup_has_found_is_reported() {
     assert_eq!(metric(&server, r#"corering_damaged_blocks{shard="0"}"#), 0.0);
     assert_eq!(expect_failure(&home.run("backup", &["data", "image"], &[])).0, 2);
     assert_eq!(metric(&server, r#"corering_damaged_blocks{shard="0"}"#), 1.0);
+}
+
+#[test]
+fn a_table_that_no_longer_opens_is_replaced_if_the_server_can_still_read_it() {
+    for fault in ["footer", "filter", "removed", "removed after a backup", "truncated"] {
+        let home = TestDir::new();
+        let mut server = home.serve("data", &["--metrics", "127.0.0.1:0"]);
+        fill(&mut server.client());
+        compact(&mut server.client());
+        assert_eq!(failing_keys(&mut server.client()).len(), 0);
+        let table = home.largest_table("data/shard-0000/tables");
+        let bytes = std::fs::read(&table).unwrap();
+        let filter_end = bytes[..bytes.len() - FOOTER_LEN].iter().rposition(|byte| *byte != 0).unwrap();
+        let back_up = || home.run("backup", &["data", "image"], &[]);
+        match fault {
+            "footer" => flip_bit(&table, (bytes.len() - FOOTER_LEN + 40) as u64),
+            "filter" => flip_bit(&table, filter_end as u64),
+            "truncated" => std::fs::File::options().write(true).open(&table).unwrap().set_len(4096).unwrap(),
+            _ => {
+                if fault != "removed" {
+                    expect_success(&back_up());
+                }
+                std::fs::remove_file(&table).unwrap();
+            }
+        }
+        let damaged = || metric(&server, r#"corering_damaged_blocks{shard="0"}"#);
+        if fault == "truncated" {
+            assert!(expect_failure(&back_up()).1.contains(text(&table)));
+            assert_eq!(damaged(), 1.0);
+            continue;
+        }
+        expect_success(&back_up());
+        assert!(server.log_text().contains("an SSTable in use is damaged or missing"), "{fault}");
+        until("a compaction replaces the table", || damaged() == 0.0);
+        assert!(server.stop().success());
+        expect_success(&home.run("restore", &["image", "restored"], &[]));
+        for dir in ["data", "restored"] {
+            assert_eq!(failing_keys(&mut home.serve(dir, &[]).client()).len(), 0, "{fault}, {dir}");
+        }
+    }
 }
 
 #[test]

@@ -503,7 +503,7 @@ impl Drop for ManifestUpdateGuard<'_> {
     }
 }
 
-/// Picks a run that may hold keys that moved to another shard, or that has a table without an index.
+/// Picks a run that may hold keys that moved to another shard, or that has a table to replace.
 fn pick_run_to_rewrite(tables: &TableSet, ring_version: u64) -> Option<CompactionJob> {
     let runs = tables.runs();
     let at = runs.iter().rposition(|run| run.needs_rewrite(ring_version))?;

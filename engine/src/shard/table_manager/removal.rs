@@ -75,7 +75,9 @@ impl TableManager {
     fn remove_runs(&self, runs: &[Run]) {
         for table in runs.iter().flat_map(Run::tables) {
             let path = self.paths.table(table.meta().id);
-            if let Err(error) = self.home.fs.remove_file(&path) {
+            if let Err(error) = self.home.fs.remove_file(&path)
+                && error.kind() != std::io::ErrorKind::NotFound
+            {
                 tracing::warn!(path = %path.display(), %error, "cannot remove an obsolete table; the next open will remove it");
             }
         }

@@ -208,7 +208,7 @@ impl TableManager {
         progress: &Progress<'_>,
     ) -> Result<Option<Vec<LiveValue>>> {
         let table = &run.tables()[0];
-        let percent_min = percent_min.filter(|_| !table.has_rebuilt_index());
+        let percent_min = percent_min.filter(|_| !table.needs_replacement());
         let listed = async {
             let (tables, sampled) = (self.tables(), Arc::clone(table));
             if let Some(percent) = percent_min.filter(|percent| *percent >= TABLE_PERCENT_RECLAIMING) {
