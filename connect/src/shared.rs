@@ -68,9 +68,15 @@ impl Directory {
     }
 }
 
-/// The path of a log archive in the form in which processes compare it.
-pub(crate) fn archive_name(path: &Path) -> Vec<u8> {
-    path.canonicalize().unwrap_or_else(|_| path.to_owned()).into_os_string().into_encoded_bytes()
+/// The path of the log archive in the form in which processes compare it, or nothing. It need not exist yet.
+pub(crate) fn archive_name(options: &Options) -> Vec<u8> {
+    let Some(path) = &options.keep_log else { return Vec::new() };
+    let resolve = |existing: &Path| {
+        let mut real = existing.canonicalize().ok()?;
+        real.extend(path.strip_prefix(existing).ok()?);
+        Some(real)
+    };
+    path.ancestors().find_map(resolve).unwrap_or_else(|| path.clone()).into_os_string().into_encoded_bytes()
 }
 
 /// The engine of the process that owns a shared directory.
@@ -84,9 +90,8 @@ pub(crate) struct Owner {
 impl Owner {
     /// Opens the engine and serves it. Fails with `LOCKED` if another process was faster.
     pub fn start(path: &Path, options: Options, messages: &Messages) -> Result<Owner> {
-        let archive = options.keep_log.clone();
-        let engine = without_signals(|| Engine::open_with_messages(path, options, messages))?;
-        let archive = archive.as_deref().map(archive_name).unwrap_or_default();
+        let engine = without_signals(|| Engine::open_with_messages(path, options.clone(), messages))?;
+        let archive = archive_name(&options);
         let failed = |error| engine::Error::io("listen on", path.join(SHARED_FILE), error);
         let dir = Directory::open(path).map_err(failed)?;
         crate::transient_sessions::end_abandoned(path, &engine.client());

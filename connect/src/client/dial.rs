@@ -42,7 +42,12 @@ pub enum Target {
         group: Option<u16>,
     },
     /// Without options, this process never becomes the owner.
-    Directory { path: PathBuf, options: Option<Options> },
+    Directory {
+        path: PathBuf,
+        options: Option<Options>,
+        /// The name of `keep_log`. It is resolved at the open, because its disk may hang later.
+        archive: Vec<u8>,
+    },
 }
 
 pub struct Dialer {
@@ -188,7 +193,7 @@ impl Dialer {
     pub fn dial(&self, deadline: Instant) -> Result<Dialed> {
         let state = &mut *lock(&self.state);
         let addresses = match &self.target {
-            Target::Directory { path, options } => return self.dial_owner(state, path, options.as_ref(), deadline),
+            Target::Directory { path, options, .. } => return self.dial_owner(state, path, options.as_ref(), deadline),
             Target::Servers { addresses, .. } => addresses,
         };
         let nodes = lock(&self.nodes).clone();
@@ -391,8 +396,8 @@ impl Dialer {
 
     /// Warns if this process has asked for another log archive than the directory's owner keeps.
     pub fn check_archive(&self, kept: &[u8]) {
-        if let Target::Directory { options: Some(Options { keep_log: Some(wanted), .. }), .. } = &self.target
-            && crate::shared::archive_name(wanted) != kept
+        if let Target::Directory { options: Some(Options { keep_log: Some(wanted), .. }), archive, .. } = &self.target
+            && archive != kept
         {
             let (wanted, kept) = (wanted.display(), if kept.is_empty() { "no" } else { "another" });
             self.messages

@@ -104,12 +104,14 @@ impl Connection {
         // The working directory may change before this process takes over.
         options.keep_log = options.keep_log.as_deref().map(absolute).transpose()?;
         let connect = ConnectOptions { durability: Some(options.durability), ..ConnectOptions::default() };
-        Connection::open(Target::Directory { path: absolute(path.as_ref())?, options: Some(options) }, connect)
+        let archive = crate::shared::archive_name(&options);
+        Connection::open(Target::Directory { path: absolute(path.as_ref())?, options: Some(options), archive }, connect)
     }
 
     /// Connects to the owner of a shared directory, and never becomes the owner.
     pub fn to_owner(path: impl AsRef<Path>) -> Result<Connection> {
-        Connection::open(Target::Directory { path: absolute(path.as_ref())?, options: None }, ConnectOptions::default())
+        let target = Target::Directory { path: absolute(path.as_ref())?, options: None, archive: Vec::new() };
+        Connection::open(target, ConnectOptions::default())
     }
 
     fn open(target: Target, options: ConnectOptions) -> Result<Connection> {
