@@ -74,28 +74,28 @@ public:
     /* Registers a lock and returns its number in the roster. */
     std::uint64_t hold(bytes name, std::uint64_t token, milliseconds ttl) {
         const std::lock_guard<std::mutex> held(mutex_);
-        const milliseconds every = std::max(ttl / 3, milliseconds(1));
-        const auto now = clock::now();
-        locks_.emplace(++last_, tracked_lock{std::string(name), token, every, now + every, now, false, CORERING_OK});
+        leases_.emplace(++last_, lease(std::string(name), token, ttl));
         changed_.notify_all();
         return last_;
     }
     void stop_renewal(std::uint64_t number) {
         const std::lock_guard<std::mutex> held(mutex_);
-        locks_.erase(number);
+        if (number != of_session) {
+            leases_.erase(number);
+        }
     }
     /* During an upgrade, the engine may have a newer token than the roster. */
     void upgrading(std::uint64_t number) {
         const std::lock_guard<std::mutex> held(mutex_);
-        const auto found = locks_.find(number);
-        if (found != locks_.end()) {
+        const auto found = leases_.find(number);
+        if (number != of_session && found != leases_.end()) {
             found->second.upgrading = true;
         }
     }
     void upgraded(std::uint64_t number, std::uint64_t token, status lost) {
         const std::lock_guard<std::mutex> held(mutex_);
-        const auto found = locks_.find(number);
-        if (found != locks_.end()) {
+        const auto found = leases_.find(number);
+        if (number != of_session && found != leases_.end()) {
             found->second.upgrading = false;
             found->second.token = token;
             found->second.lost = lost;
@@ -103,18 +103,22 @@ public:
     }
     status lost(std::uint64_t number) const {
         const std::lock_guard<std::mutex> held(mutex_);
-        const auto found = locks_.find(number);
-        const tracked_lock *const one = found != locks_.end() ? &found->second : nullptr;
-        const status known = one && one->lost != CORERING_OK ? one->lost : lost_;
-        if (known != CORERING_OK || stopped_ || !unanswered_since_) {
-            return known;
+        status overdue = CORERING_OK;
+        for (const std::uint64_t which : {number, of_session}) {
+            const auto found = leases_.find(which);
+            if (found == leases_.end()) {
+                continue;
+            }
+            const lease &one = found->second;
+            if (one.lost != CORERING_OK) {
+                return one.lost;
+            }
+            const auto age = std::chrono::duration_cast<milliseconds>(clock::now() - one.renewed);
+            if (!stopped_ && (busy_ || one.failed) && age >= one.ttl) {
+                overdue = CORERING_ERROR_DISCONNECTED;
+            }
         }
-        const auto overdue = [](clock::time_point since, milliseconds every) {
-            return std::chrono::duration_cast<milliseconds>(clock::now() - since) / 3 > every;
-        };
-        const bool may_have_expired = overdue(*unanswered_since_, every_) ||
-                                      (one && overdue(std::max(*unanswered_since_, one->granted), one->every));
-        return may_have_expired ? status(CORERING_ERROR_DISCONNECTED) : known;
+        return overdue;
     }
     void stop() {
         const std::lock_guard<std::mutex> held(mutex_);
@@ -122,89 +126,98 @@ public:
         changed_.notify_all();
     }
     /* Runs until it is stopped, or the session cannot be kept alive. */
-    void run(corering_db *db, const corering_session &session, milliseconds every) {
-        auto due = clock::now() + every;
+    void run(corering_db *db, const corering_session &session, milliseconds ttl) {
         std::unique_lock<std::mutex> held(mutex_);
-        every_ = every;
-        while (!stopped_) {
-            auto next = due;
-            for (const auto &one : locks_) {
-                next = one.second.lost == CORERING_OK ? std::min(next, one.second.due) : next;
-            }
-            const auto now = clock::now();
-            if (now < next) {
-                changed_.wait_until(held, next);
-                continue;
-            }
-            if (now >= due) {
-                const status code = ask(held, [&] { return corering_session_keep_alive(db, &session); });
-                if (code < 0 && !corering_status_is_retryable(code)) {
-                    lost_ = code;
-                    return;
+        leases_.emplace(of_session, lease({}, 0, ttl));
+        while (is_running()) {
+            auto next = clock::time_point::max();
+            auto shortest = ttl;
+            for (const auto &one : leases_) {
+                if (one.second.lost == CORERING_OK) {
+                    next = std::min(next, one.second.due);
+                    shortest = std::min(shortest, one.second.ttl);
                 }
-                due = now + every;
             }
-            renew(held, now, db, session);
+            busy_ = clock::now() >= next;
+            if (busy_) {
+                run_pass(held, std::max(shortest / 3, milliseconds(1000)), db, session);
+            } else {
+                changed_.wait_until(held, next);
+            }
         }
     }
 
 private:
-    struct tracked_lock {
+    static constexpr std::uint64_t of_session = 0;
+
+    struct lease {
         std::string name;
         std::uint64_t token;
-        milliseconds every;
-        clock::time_point due;
-        clock::time_point granted;
-        bool upgrading;
-        status lost;
+        milliseconds ttl;
+        /* When the last successful renewal was sent. The server counts the ttl from a later time. */
+        clock::time_point renewed = clock::now();
+        clock::time_point due = renewed + interval();
+        bool failed = false;
+        bool upgrading = false;
+        status lost = CORERING_OK;
+
+        lease(std::string of, std::uint64_t granted, milliseconds time) : name(std::move(of)), token(granted), ttl(time) {}
+        milliseconds interval() const { return std::max(ttl / 3, milliseconds(1)); }
     };
 
-    /* Sends a renewal without the mutex. */
-    template <class Call> status ask(std::unique_lock<std::mutex> &held, Call call) {
-        unanswered_since_ = unanswered_since_.value_or(clock::now());
-        held.unlock();
-        const status code = call();
-        held.lock();
-        if (code >= 0 || !corering_status_is_retryable(code)) {
-            unanswered_since_.reset();
+    bool is_running() const { return !stopped_ && leases_.find(of_session)->second.lost == CORERING_OK; }
+
+    /* A group of a cluster that does not answer must not keep the others' renewals waiting. So the
+     * session comes first, failed locks come last, and after a failure the rest wait less. */
+    void run_pass(std::unique_lock<std::mutex> &held, milliseconds wait, corering_db *db, const corering_session &session) {
+        const auto started = clock::now();
+        std::multimap<std::pair<int, clock::time_point>, std::uint64_t> due;
+        for (const auto &[number, one] : leases_) {
+            if (one.lost == CORERING_OK && one.due - one.interval() / 2 <= started) {
+                due.insert({{number == of_session ? 0 : one.failed ? 2 : 1, one.due}, number});
+            }
         }
-        return code;
+        bool failed = false;
+        for (auto one = due.begin(); one != due.end() && is_running() && clock::now() < started + wait * 3 / 2; ++one) {
+            (void)corering_set_deadline(static_cast<std::uint64_t>((failed ? wait / 5 : wait).count()));
+            failed = !renew(held, one->second, db, session) || failed;
+        }
     }
 
-    void renew(std::unique_lock<std::mutex> &held, clock::time_point now, corering_db *db,
-               const corering_session &session) {
-        std::vector<std::pair<std::uint64_t, tracked_lock>> due;
-        for (auto &one : locks_) {
-            if (one.second.lost == CORERING_OK && one.second.due <= now) {
-                one.second.due = now + one.second.every;
-                due.push_back(one);
+    /* Sends one renewal without the mutex. Returns false if it fails. */
+    bool renew(std::unique_lock<std::mutex> &held, std::uint64_t number, corering_db *db, const corering_session &session) {
+        auto found = leases_.find(number);
+        if (found == leases_.end()) {
+            return true;
+        }
+        const lease then = found->second;
+        const auto sent = clock::now();
+        held.unlock();
+        const status code = number == of_session
+                                ? corering_session_keep_alive(db, &session)
+                                : corering_lock_renew(db, &session, then.name.data(), then.name.size(), then.token, nullptr);
+        held.lock();
+        found = leases_.find(number);
+        if (found != leases_.end()) {
+            lease &one = found->second;
+            one.due = sent + one.interval();
+            one.failed = code < 0;
+            if (!one.failed) {
+                one.renewed = sent;
+            } else if (!corering_status_is_retryable(code) && one.token == then.token && !one.upgrading) {
+                one.lost = code;
             }
         }
-        for (const auto &one : due) {
-            const tracked_lock &then = one.second;
-            const status code = ask(held, [&] {
-                return corering_lock_renew(db, &session, then.name.data(), then.name.size(), then.token, nullptr);
-            });
-            if (code < 0 && !corering_status_is_retryable(code)) {
-                /* The lock is lost, unless it was released meanwhile or an upgrade changed its
-                 * token. */
-                const auto found = locks_.find(one.first);
-                if (found != locks_.end() && found->second.token == then.token && !found->second.upgrading) {
-                    found->second.lost = code;
-                }
-            }
-        }
+        return code >= 0;
     }
 
     mutable std::mutex mutex_{};
     std::condition_variable changed_{};
-    std::map<std::uint64_t, tracked_lock> locks_{};
-    std::uint64_t last_ = 0;
+    std::map<std::uint64_t, lease> leases_{};
+    std::uint64_t last_ = of_session;
     bool stopped_ = false;
-    status lost_ = CORERING_OK;
-    milliseconds every_{};
-    /* The start of the first renewal since the last one that was answered. */
-    std::optional<clock::time_point> unanswered_since_{};
+    /* Whether a renewal may be waiting for its turn or its reply. */
+    bool busy_ = false;
 };
 
 } // namespace detail
@@ -582,8 +595,7 @@ private:
         if (options.keep_alive) {
             session_state *const own = state_.get();
             const milliseconds ttl = options.ttl.given() ? options.ttl : session_options().ttl;
-            const milliseconds every = std::max(ttl / 3, milliseconds(1));
-            state_->thread = std::thread([own, every] { own->roster->run(own->db, own->key, every); });
+            state_->thread = std::thread([own, ttl] { own->roster->run(own->db, own->key, ttl); });
         }
     }
     static failure ended() { return failure{CORERING_ERROR_NO_SESSION, "the session has ended"}; }

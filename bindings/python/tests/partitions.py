@@ -95,6 +95,24 @@ def test_a_broken_link_at_a_leader_is_only_a_pause(tmp_path: Path, is_grown: boo
         assert [node.command("INCR", "n") for node in nodes.nodes] == [1, 2, 3]
 
 
+def test_a_group_that_does_not_answer_costs_only_its_own_locks(tmp_path: Path) -> None:
+    with Network(30) as network:
+        nodes = network.enter_context(cluster(tmp_path, network.node))
+        for step in "grow", "balance":
+            tool("cluster", step, "--url", f"redis://{nodes.nodes[0].address}")
+        session = network.enter_context(corering.connect(nodes.url)).session(ttl=12)
+        locks = [session.lock(f"lock{number}", ttl=12) for number in range(12)]
+        assert all(lock.acquire() for lock in locks)
+        silent = network.wrappers[(nodes.nodes.index(nodes.leader()) + 1) % 3]
+        ip("route add blackhole 10.57.0.100", wrapper=silent)
+        time.sleep(25)
+        lost = [lock.lost is not None for lock in locks]
+        ip("route del blackhole 10.57.0.100", wrapper=silent)
+        assert session.lost is None and any(lost) and not all(lost)
+        until(lambda: not any(isinstance(lock.lost, corering.DisconnectedError) for lock in locks))
+        assert [lock.lost is not None for lock in locks] == lost
+
+
 SYN = "tcp flags & (syn|ack) == syn"
 
 

@@ -212,6 +212,15 @@ def test_a_lock_counts_as_lost_while_its_renewals_get_no_answer(server: Server, 
         assert isinstance(lost, corering.DisconnectedError)
 
 
+def test_a_lock_counts_as_lost_before_its_ttl_can_end_at_the_server(server: Server) -> None:
+    with corering.connect(server.url) as db, db.lock("name", ttl=6) as lock:
+        server.kill()
+        time.sleep(6)
+        lost = lock.lost
+        server.start()
+    assert isinstance(lost, corering.DisconnectedError)
+
+
 def test_no_awaited_call_blocks_the_event_loop(server: Server) -> None:
     async def enter(manager: Any) -> None:
         async with manager:

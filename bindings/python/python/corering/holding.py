@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 import weakref
 from typing import TYPE_CHECKING, Callable, Optional
 
@@ -16,15 +15,14 @@ if TYPE_CHECKING:
 class Hold:
     """One session's hold on a lock, through one `Lock` object."""
 
-    __slots__ = ("__weakref__", "count", "granted_at", "lost", "name", "session", "token", "ttl", "upgrading")
+    __slots__ = ("__weakref__", "count", "lost", "name", "session", "token", "upgrading")
 
-    def __init__(self, session: Session, name: bytes, ttl: Optional[float]) -> None:
-        self.session, self.name, self.ttl = session, name, ttl
+    def __init__(self, session: Session, name: bytes) -> None:
+        self.session, self.name = session, name
         self.token = 0
         self.count = 0
         self.upgrading = False
         self.lost: Optional[Error] = None
-        self.granted_at = time.monotonic()
 
 
 class Parties:

@@ -1,7 +1,8 @@
 """The keep-alive thread of a database, which renews its sessions and their locks.
 
 Guards: the thread runs only while there are sessions, does not keep their owners from being
-garbage-collected, and never waits for the disk. It is a real thread under gevent too.
+garbage-collected, and never waits for the disk. It is a real thread under gevent too. A group of a cluster
+that does not answer delays the renewals in other groups by about a third of a ttl.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import math
 import threading
 import time
 import weakref
-from typing import TYPE_CHECKING, Any, Callable, Optional
+from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Optional
 
 from ._native import ffi, lib
 from .errors import Error, error, last_error
@@ -20,6 +21,27 @@ from .greenlets import start_daemon_thread, unpatched
 
 if TYPE_CHECKING:
     from .holding import Hold
+
+#: The shortest time for which the first renewal of a pass waits for a server, in seconds.
+_WAIT_MIN = 1.0
+
+
+class _Lease:
+    """The renewals of a session or a hold."""
+
+    def __init__(self, ttl: float) -> None:
+        self.ttl = ttl
+        #: When the last successful renewal was sent. The server counts the ttl from a later time.
+        self.renewed_at = time.monotonic()
+        self.due = self.renewed_at + ttl / 3
+        self.has_failed = False
+
+
+class _Renewal(NamedTuple):
+    lease: _Lease
+    is_lock: bool
+    #: Returns whether it succeeded.
+    send: Callable[[], bool]
 
 
 class KeepAliveThread:
@@ -37,15 +59,8 @@ class KeepAliveThread:
         self._retired: list[Any] = []
         self._wake_at = math.inf
         self._running = False
-        #: The start of the first renewal since the last one that was answered.
-        self.unanswered_since = math.inf
-
-    def ask(self, renew: Callable[..., int], *arguments: object) -> int:
-        self.unanswered_since = min(self.unanswered_since, time.monotonic())
-        status = renew(self.db, *arguments)
-        if status >= 0 or _is_permanent_error(status):
-            self.unanswered_since = math.inf
-        return status
+        #: Whether a renewal may be waiting for its turn or its reply.
+        self.is_busy = False
 
     def renew_lock(self) -> None:
         # Reentrant, since the garbage collector may run while it is held and call `KeepAlive.stop`.
@@ -79,6 +94,7 @@ class KeepAliveThread:
     def _run(self) -> None:
         while True:
             while (left := self._wake_at - time.monotonic()) > 0 and (self._keep_alives or self._retired):
+                self.is_busy = False
                 self._asleep.acquire(timeout=min(left, threading.TIMEOUT_MAX))
             with self.lock:
                 self._wake_at = math.inf
@@ -92,7 +108,23 @@ class KeepAliveThread:
                 # exit, the sessions expire instead.
                 with contextlib.suppress(RuntimeError):
                     start_daemon_thread(functools.partial(self._end, retired), "corering-session-end")
-            self.wake(min((keeper.renew_due() for keeper in keep_alives), default=math.inf))
+            self.is_busy = True
+            self.wake(self._run_pass([renewal for keeper in keep_alives for renewal in keeper.renewals()]))
+
+    def _run_pass(self, renewals: list[_Renewal]) -> float:
+        """Returns the next due time. Once a renewal has failed, the others wait less for their replies."""
+        started = time.monotonic()
+        wait = max(_WAIT_MIN, min((renewal.lease.ttl for renewal in renewals), default=0) / 3)
+        end, short_wait = started + 1.5 * wait, wait / 5
+        for lease, _, send in sorted(renewals, key=lambda it: (it.lease.has_failed, it.is_lock, it.lease.due)):
+            if lease.due - lease.ttl / 6 <= started and (now := time.monotonic()) < end:
+                lib.corering_set_deadline(math.ceil(1000 * wait))
+                if is_renewed := send():
+                    lease.renewed_at = now
+                else:
+                    wait = short_wait
+                lease.due, lease.has_failed = now + lease.ttl / 3, not is_renewed
+        return min((renewal.lease.due for renewal in renewals), default=math.inf)
 
     def _end(self, keys: list[Any]) -> None:
         for key in keys:
@@ -103,73 +135,67 @@ class KeepAlive:
     """Keeps one session alive, and its held locks that have a ttl: each is renewed at least three times in its ttl."""
 
     def __init__(self, thread: KeepAliveThread, key: Any, ttl: float) -> None:
-        self._thread, self.key, self._ttl = thread, key, ttl
-        self._opened_at = time.monotonic()
-        self._due = self._opened_at + ttl / 3
+        self._thread, self.key, self._lease = thread, key, _Lease(ttl)
         self.lost: Optional[Error] = None
-        #: When each hold is due for renewal. A hold without references can never be released, so it
-        #: is no longer renewed.
-        self._held: weakref.WeakKeyDictionary[Hold, float] = weakref.WeakKeyDictionary()
+        #: A hold without references can never be released, so it is no longer renewed.
+        self._held: weakref.WeakKeyDictionary[Hold, _Lease] = weakref.WeakKeyDictionary()
         self._is_active = False
 
     def start(self) -> None:
         self._is_active = True
-        self._thread.add(self, self._due)
+        self._thread.add(self, self._lease.due)
 
     def stop(self, ends_session: bool = False) -> None:
         self._is_active = False
         self._thread.remove(self, ends_session)
 
     def overdue(self, hold: Optional[Hold] = None) -> Optional[Error]:
-        """An error while renewals have had no answer for the time to live of the session, or of `hold`."""
-        since, ttl = (self._opened_at, self._ttl) if hold is None else (hold.granted_at, hold.ttl or math.inf)
-        if self._is_active and time.monotonic() > max(since, self._thread.unanswered_since) + ttl:
-            return error(lib.CORERING_ERROR_DISCONNECTED, f"no renewal was answered for {ttl:g} s, so others may hold the lock")
+        """An error while no renewal has succeeded for the time to live of the session, or of `hold`."""
+        lease = self._lease if hold is None else self._held.get(hold)
+        if lease and self._is_active and (self._thread.is_busy or lease.has_failed) and time.monotonic() > lease.renewed_at + lease.ttl:
+            return error(lib.CORERING_ERROR_DISCONNECTED, f"no renewal was answered for {lease.ttl:g} s, so others may hold the lock")
         return None
 
     def hold(self, hold: Hold, ttl: float) -> None:
         with self._thread.lock:
-            self._held[hold] = due = time.monotonic() + ttl / 3
+            self._held[hold] = lease = _Lease(ttl)
             if self._is_active:
-                self._thread.wake(due)
+                self._thread.wake(lease.due)
 
     def untrack(self, hold: Hold) -> None:
         with self._thread.lock:
             self._held.pop(hold, None)
 
-    def renew_due(self) -> float:
-        """Renews what is at least halfway to its renewal time. Returns the next due time."""
-        if not self._is_active:
-            return math.inf
-        now = time.monotonic()
-        if now >= self._due - self._ttl / 6:
-            status = self._thread.ask(lib.corering_session_keep_alive, self.key)
-            if _is_permanent_error(status):
-                # Unless it was closed meanwhile.
-                if self._is_active:
-                    self.lost = error(status, "the session could not be kept alive")
-                self.stop()
-                return math.inf
-            self._due = now + self._ttl / 3
+    def renewals(self) -> list[_Renewal]:
         with self._thread.lock:
-            due = [(hold, hold.token) for hold, at in self._held.items() if now >= at - (hold.ttl or 0.0) / 6]
-            for hold, _ in due:
-                self._held[hold] = now + (hold.ttl or 0.0) / 3
-            next_due = min([self._due, *self._held.values()])
-        for hold, token in due:
-            self._renew(hold, token)
-        return next_due
+            locks = [_Renewal(lease, True, functools.partial(self._renew, hold)) for hold, lease in self._held.items()]
+        return [_Renewal(self._lease, False, self._renew_session), *locks]
 
-    def _renew(self, hold: Hold, token: int) -> None:
-        status = self._thread.ask(lib.corering_lock_renew, self.key, hold.name, len(hold.name), token, ffi.NULL)
+    def _renew_session(self) -> bool:
+        if not self._is_active:
+            return True
+        status: int = lib.corering_session_keep_alive(self._thread.db, self.key)
+        if _is_permanent_error(status):
+            # Unless it was closed meanwhile.
+            if self._is_active:
+                self.lost = error(status, "the session could not be kept alive")
+            self.stop()
+        return status >= 0
+
+    def _renew(self, hold: Hold) -> bool:
+        token = hold.token
+        if not self._is_active or hold not in self._held:
+            return True
+        status: int = lib.corering_lock_renew(self._thread.db, self.key, hold.name, len(hold.name), token, ffi.NULL)
         if _is_permanent_error(status):
             lost = last_error(status)
             with self._thread.lock:
                 # The lock is lost, unless it was released meanwhile or an upgrade changed its
                 # token.
                 if hold in self._held and hold.token == token and not hold.upgrading:
-                    del self._held[hold]
                     hold.lost = lost
+                    del self._held[hold]
+        return status >= 0
 
 
 def _is_permanent_error(status: int) -> bool:

@@ -376,7 +376,7 @@ class Lock:
         with self._mutex:
             hold = next((hold for hold in self._holds if hold.session is session), None)
             if hold is None:
-                hold = Hold(session, self.name, self.ttl)
+                hold = Hold(session, self.name)
                 self._holds.append(hold)
             hold.token, hold.lost = token, None
             hold.count += 1
