@@ -87,6 +87,11 @@ impl From<Error> for Failure {
     }
 }
 
+/// Prints a tool's warning. Its result matters more than a failure to do so.
+pub fn warn(text: &str) {
+    let _ = writeln!(std::io::stderr(), "warning: {text}");
+}
+
 /// Exits without running the destructors of C libraries. AWS-LC's destructor disables its random
 /// generator, and a thread that is still in a TLS handshake then aborts the process.
 pub fn now(status: i32) -> ! {

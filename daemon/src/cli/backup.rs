@@ -1,6 +1,6 @@
 //! `corering backup` and `corering restore`: consistent backups and point-in-time recovery.
 
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
@@ -124,12 +124,14 @@ pub fn run_backup(matches: &ArgMatches) -> Result<(), Failure> {
     };
     for range in report["lost_keys"].as_array().into_iter().flatten() {
         let [first, last] = ["first", "last"].map(|end| range[end].as_str().unwrap_or_default());
-        warn(&format!(
+        exit::warn(&format!(
             "keys from \"{first}\" to \"{last}\" were lost with a damaged block; they are missing from the backup too"
         ));
     }
     if let Some(count @ 1..) = report["lost_ranges"].as_u64() {
-        warn(&format!("{count} key ranges were lost with damaged blocks; `corering check` of the backup lists them"));
+        exit::warn(&format!(
+            "{count} key ranges were lost with damaged blocks; `corering check` of the backup lists them"
+        ));
     }
     if matches.get_flag("json") {
         return exit::print(format_args!("{report}\n"));
@@ -145,11 +147,6 @@ pub fn run_backup(matches: &ArgMatches) -> Result<(), Failure> {
         number("bytes_shared"),
         number("bytes_copied"),
     ))
-}
-
-fn warn(text: &str) {
-    // The report on standard output matters more than a failure here.
-    let _ = writeln!(std::io::stderr(), "warning: {text}");
 }
 
 /// Checks that a server could write to the `save-to` and `keep-log` directories. Creates nothing.
@@ -266,13 +263,13 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
         }
     };
     if report.lost_ranges > 0 {
-        warn(&format!(
+        exit::warn(&format!(
             "{} key ranges were lost with damaged blocks before the backup was taken; `corering check` lists them",
             report.lost_ranges
         ));
     }
     if position.is_none() && has_prepared(&dir, key) {
-        warn(
+        exit::warn(
             "the database has prepared transactions, which hold their keys until they are decided; TX.PREPARED lists them",
         );
     }

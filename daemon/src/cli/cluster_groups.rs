@@ -67,7 +67,10 @@ pub fn run(name: &str, matches: &ArgMatches) -> Result<(), Failure> {
         "backup" => {
             let dir = matches.get_one::<PathBuf>("dir").filter(|dir| dir.is_absolute()).and_then(|dir| dir.to_str());
             let dir = dir.ok_or_else(|| Failure::usage("DIR must be an absolute path in UTF-8"))?;
-            crate::directories::check_backup_destination(dir.as_ref())?;
+            // The nodes may have other file systems than this tool.
+            if let Err(misplaced) = crate::directories::check_backup_destination(dir.as_ref()) {
+                exit::warn(&misplaced.message);
+            }
             request["dir"] = dir.into();
         }
         _ => {}

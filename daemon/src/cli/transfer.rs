@@ -63,14 +63,9 @@ pub(super) fn load_settings(matches: &ArgMatches) -> Result<Settings, Failure> {
     let file = matches.get_one::<PathBuf>("config").map(PathBuf::as_path);
     let LoadedSettings { mut settings, warnings } =
         config::load(file, variables, flags.collect()).map_err(Failure::usage)?;
-    warnings.iter().for_each(|warning| warn(warning));
+    warnings.iter().for_each(|warning| exit::warn(warning));
     settings.load_encryption_key()?;
     Ok(settings)
-}
-
-/// Standard output may hold an export.
-fn warn(text: &str) {
-    let _ = writeln!(io::stderr(), "warning: {text}");
 }
 
 /// Warns if a manifest beside `path` lists it as one of several parts.
@@ -78,7 +73,7 @@ fn warn_of_other_parts(path: &Path) {
     let dir = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let parts = manifest_files(dir).ok().flatten().unwrap_or_default();
     if parts.len() > 1 && parts.iter().any(|part| part.file_name() == path.file_name()) {
-        warn(&format!(
+        exit::warn(&format!(
             "{} is only one of the {} parts of an append-only file; to get all writes, import the directory {}",
             path.display(),
             parts.len(),

@@ -255,7 +255,10 @@ fn groups_and_their_backup_store_no_plaintext() {
     until("the new node has both groups", || cluster.dir(1).join("groups/08192/member").exists());
     write(&mut Client::connect(cluster.port(1)), 1);
     cluster.run(&["cluster", "backup", &backup]).unwrap();
-    assert!(cluster.run(&["cluster", "backup", &format!("{backup}/inner")]).unwrap_err().contains("inside the backup"));
+    let inner = format!("{backup}/inner");
+    let nested = corering(&["cluster", "backup", &inner, "--port", &cluster.port(0).to_string()]);
+    assert!(nested.status.success() && format!("{nested:?}").contains("is inside the backup"), "{nested:?}");
+    std::fs::remove_dir_all(inner).unwrap();
     refuse(&["restore", &backup, &restored], "no key was given");
     run(&["restore", &backup, &restored, FLAG, &key]);
     assert_eq!([leaks(cluster.dir(0)), leaks(cluster.dir(1)), leaks(&backup), leaks(&restored)].concat(), "");
