@@ -17,7 +17,7 @@ use crate::{GroupId, Groups};
 
 /// In failover timeouts: by how much nodes may differ in noticing that reports end or resume.
 const REPORTS_AGREE: u64 = 4;
-/// In failover timeouts: the pause between two transfers of a group. A node with a slow disk hands it back.
+/// In failover timeouts: the pause between two transfers of a group to the same node. One with a slow disk hands it back.
 const TRANSFER_PAUSE: u64 = 20;
 /// A stopped node's state must expire before failing health checks count as a broken link.
 const INTERVAL_MAX: Duration = Duration::from_millis(400);
@@ -31,8 +31,8 @@ pub(crate) struct Links {
     checked: LinkState,
     sent: LinkState,
     due_ns: u64,
-    /// When this node last gave up a leadership because of a broken link.
-    transferred_ns: BTreeMap<GroupId, u64>,
+    /// When this node last gave a leadership to another because of a broken link.
+    transferred_ns: BTreeMap<(GroupId, NodeId), u64>,
 }
 
 impl Groups {
@@ -92,17 +92,17 @@ impl Groups {
     /// At a group's leader: the better connected voter to which it must now hand over.
     pub fn successor_at_broken_link(&self, group: GroupId, can_lead: impl Fn(&Member) -> bool) -> Option<ReplicaId> {
         let (own, now_ns) = (self.own_node()?, self.now_ns());
-        let links = self.links.lock();
-        let is_recent = |at_ns: &u64| now_ns < at_ns + TRANSFER_PAUSE * self.failover_ns();
-        if !links.table.is_at_broken_link(own, now_ns) || links.transferred_ns.get(&group).is_some_and(is_recent) {
+        if !self.links.lock().table.is_at_broken_link(own, now_ns) {
             return None;
         }
-        drop(links);
+        let pause_ns = TRANSFER_PAUSE * self.failover_ns();
+        self.links.lock().transferred_ns.retain(|_, at_ns| now_ns < *at_ns + pause_ns);
         let (replica, view, nodes) = (self.replica(group)?, self.view(), self.root.raft.status().members);
         let status = replica.raft.status();
         let unready = replica.unready(&status);
         let may_lead = |member: &&Member| {
             can_lead(member)
+                && !self.links.lock().transferred_ns.contains_key(&(group, member.node))
                 && unready.iter().all(|(id, _)| *id != member.id)
                 && nodes.iter().any(|it| it.node == member.node && self.env.may_hold_data(it))
         };
@@ -114,7 +114,7 @@ impl Groups {
         if rank(best.node) <= rank(own) || planted(Canary::LeadAtBrokenLink) {
             return None;
         }
-        self.links.lock().transferred_ns.insert(group, now_ns);
+        self.links.lock().transferred_ns.insert((group, best.node), now_ns);
         let of_group = if self.is_grown() { format!(" of group {group}") } else { String::new() };
         tracing::warn!("transferring the leadership{of_group}, because a link of this node is broken");
         Some(best.id)

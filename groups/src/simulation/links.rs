@@ -118,6 +118,10 @@ fn the_leader_of_the_only_group_finds_the_voter_between_the_ends_of_a_broken_lin
         fail_checks(cluster, |from, to| (from, to) == (far, own));
         assert_eq!(successor_after(10), None);
         assert_eq!(successor_after(10), Some(cluster.nodes.borrow()[&middle].root.raft.status().id));
+        // If the leadership comes back, each of the others is tried once.
+        fail_checks(cluster, |from, to| from == own || to == own);
+        let tried = [30, 0, 0].map(successor_after);
+        assert!(matches!(tried, [Some(first), Some(second), None] if first != second), "{tried:?}");
     };
     for_each_seed(0..2, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), run));
 }
