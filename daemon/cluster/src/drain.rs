@@ -1,7 +1,7 @@
 //! Drains a node before it is stopped: it transfers leadership, and a spare learner replaces it as
 //! a voter.
 //!
-//! Guards: the remaining voters are a quorum, and each has responded since the command arrived. A
+//! Guards: the remaining voters are a quorum, and each has stored an entry since the command arrived. A
 //! drained node counts as stopped.
 //!
 //! A voter is replaced, never just dropped. Without a spare the other two are needed either way,
@@ -58,26 +58,26 @@ fn plan_drain(members: &Members, caught_up: &[ReplicaId], target: &Member) -> Re
     Ok(next)
 }
 
-/// One of the `broken` links, if they leave no working voter of `members` that reaches a quorum.
-fn link_against_quorum(
-    members: &Members,
-    caught_up: &[ReplicaId],
+/// One of the `broken` links, if they leave none of the `working` voters that reaches a quorum of all `voters`.
+pub(crate) fn link_against_quorum(
+    working: &[NodeId],
+    voters: usize,
     broken: &[(NodeId, NodeId)],
 ) -> Option<(NodeId, NodeId)> {
-    let voters = members.iter().filter(|member| member.is_voter);
-    let working = voters.clone().filter(|it| caught_up.contains(&it.id) && !is_drained(it)).map(|it| it.node);
+    let working = working.iter().copied();
     let is_broken = |&(one, other): &(NodeId, NodeId)| {
         one != other && [(one, other), (other, one), (one, one), (other, other)].iter().any(|it| broken.contains(it))
     };
     let links_of = |node| working.clone().map(move |other| (node, other));
-    let has_quorum = |node| 2 * links_of(node).filter(|link| !is_broken(link)).count() > voters.clone().count();
+    let has_quorum = |node| 2 * links_of(node).filter(|link| !is_broken(link)).count() > voters;
     if working.clone().any(has_quorum) { None } else { working.clone().flat_map(links_of).find(is_broken) }
 }
 
 /// Drains the named node. If that is the leader, it transfers leadership, and the operator's tool
 /// repeats the command at the new leader.
 pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
-    let (status, mut caught_up) = members::await_caught_up(node)?;
+    let leaving = members::find(&node.root_group.status(), name).map_err(Refusal::Refused)?.node;
+    let (status, mut caught_up) = members::await_working(node, Some(leaving))?;
     let target = members::find(&status, name).map_err(Refusal::Refused)?;
     // A full or faulty disk keeps a node behind for good, and draining moves its replicas away.
     let stays_behind = !target.is_voter || node.root_group.faulty_disks().contains(&target.id);
@@ -90,8 +90,10 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     }
     let next = plan_drain(&status.members, &caught_up, target).map_err(Refusal::Refused)?;
     let number = target.node;
+    let voters = || next.iter().filter(|member| member.is_voter);
+    let working = Vec::from_iter(voters().filter(|it| caught_up.contains(&it.id) && !is_drained(it)).map(|it| it.node));
     if target.is_voter
-        && let Some((one, other)) = link_against_quorum(&next, &caught_up, &node.groups.broken_links())
+        && let Some((one, other)) = link_against_quorum(&working, voters().count(), &node.groups.broken_links())
     {
         let cause = format!("the link of nodes {} and {} is broken", one.min(other), one.max(other));
         return Err(Refusal::Refused(format!("writes would stop without node {number}: {cause}")));
@@ -201,16 +203,9 @@ mod tests {
             (5, &[(1, 2), (1, 3), (1, 4)], true),
             (5, &[(1, 2), (2, 3), (3, 4), (4, 1)], false),
         ] {
-            let member = |id: u16| Member {
-                id: ReplicaId(id.into()),
-                node: NodeId(id),
-                is_voter: true,
-                metadata: Vec::new().into(),
-            };
-            let (members, others) =
-                ((0..voters).map(member).collect(), Vec::from_iter((1..voters.into()).map(ReplicaId)));
+            let others = Vec::from_iter((1..voters).map(NodeId));
             let links = Vec::from_iter(broken.iter().map(|&(one, other)| (NodeId(one), NodeId(other))));
-            assert_eq!(link_against_quorum(&members, &others, &links).is_none(), is_safe, "{broken:?}");
+            assert_eq!(link_against_quorum(&others, voters.into(), &links).is_none(), is_safe, "{broken:?}");
         }
     }
 

@@ -103,7 +103,7 @@ pub(super) fn publish_results(node: &Node) {
 }
 
 /// Warnings for the status. With several groups, the nodes' reports have their `replicas`.
-pub(super) fn unequal_settings(node: &Node) -> impl Iterator<Item = String> {
+pub(super) fn unequal_peer_settings(node: &Node) -> impl Iterator<Item = String> {
     node.peers.others().into_iter().flat_map(move |(number, info)| {
         let (peer, replicas) = (node.peers.peer(&info.key), node.peers.access.configured.settings.replicas);
         let settings = [
@@ -119,15 +119,16 @@ pub(super) fn unequal_settings(node: &Node) -> impl Iterator<Item = String> {
     })
 }
 
-/// A warning for the status, if no end of some link can report its state.
-pub(super) fn unreported_links(node: &Node) -> Option<String> {
-    let older = Vec::from_iter(node.peers.others().into_iter().filter_map(|(number, info)| {
+/// A condition for the status, if some voters cannot report their faults.
+pub(super) fn unreported_faults(node: &Node, members: &[Member]) -> Option<String> {
+    let is_older = |info: NodeInfo| {
         let peer = node.peers.peer(&info.key);
-        let is_older = peer.is_legacy || peer.checked_at.is_some() && peer.failover_ms.is_none();
-        number.filter(|_| is_older).map(|number| number.to_string())
-    }));
-    let effect = "a broken link between them is not seen, so fewer voters may be able to fail than is shown";
-    (older.len() > 1).then(|| format!("nodes {} run an older release: {effect}", older.join(", ")))
+        peer.is_legacy || peer.omits_links
+    };
+    let older = members.iter().filter(|member| member.is_voter && NodeInfo::from_member(member).is_some_and(is_older));
+    let older = Vec::from_iter(older.map(|member| format!("node {}", member.node)));
+    let cause = "they report neither broken links nor hanging disks";
+    (!older.is_empty()).then(|| format!("if the voters of an older release ({}) work: {cause}", older.join(", ")))
 }
 
 fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
@@ -150,7 +151,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| peer.disk_fault = message["disk_fault"].as_str().map(str::to_owned));
     peers.update_peer(from, |peer| peer.replicas = message["replicas"].as_u64());
     peers.update_peer(from, |peer| peer.failover_ms = message["failover"].as_u64());
-    // Older releases send no such list.
+    peers.update_peer(from, |peer| peer.omits_links = message["unreachable"].is_null());
     let missed = serde_json::from_value::<Vec<u16>>(message["unreachable"].clone()).unwrap_or_default();
     let is_missed = node.groups.own_node().is_some_and(|own| missed.contains(&own.0));
     peers.update_peer(from, |peer| (peer.misses_this_node, peer.checked_at) = (is_missed, Some(Instant::now())));
@@ -187,9 +188,10 @@ fn was_removed(node: &Node, key: &Fingerprint, request: &Value) -> bool {
             && members::await_committed(&node.root_group).is_ok_and(|status| !members::has_key(&status, key))
 }
 
-/// Checks one node and records the result.
-pub(super) fn check(node: &Node, other: &NodeInfo) {
+/// Checks one node and records the result. Returns whether it has passed.
+pub(super) fn check(node: &Node, other: &NodeInfo) -> bool {
     let result = exchange(node, other);
+    let has_passed = result.is_ok();
     if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::InvalidData) {
         // The nodes may have swapped their addresses.
         check_seed(node, &other.cluster_address);
@@ -202,16 +204,27 @@ pub(super) fn check(node: &Node, other: &NodeInfo) {
                 .update_peer(&other.key, |peer| (peer.protection, peer.probed_term) = (Some(protection), Some(term)));
         }
     }
+    has_passed
 }
 
 /// Checks all other nodes in parallel and waits for the results.
 pub(super) fn check_all(node: &Node) {
+    check_nodes(node, |_| true);
+}
+
+/// The same for some of them. Returns those that have failed.
+pub(super) fn check_nodes(node: &Node, is_chosen: impl Fn(Option<NodeId>) -> bool) -> Vec<NodeId> {
     std::thread::scope(|scope| {
-        for (_, other) in node.peers.others() {
-            // If the thread cannot be started, the periodic check covers this node.
-            let _ = std::thread::Builder::new().spawn_scoped(scope, move || check(node, &other));
-        }
-    });
+        let start = |(number, other): (Option<NodeId>, NodeInfo)| {
+            (number, std::thread::Builder::new().spawn_scoped(scope, move || check(node, &other)))
+        };
+        let checks =
+            Vec::from_iter(node.peers.others().into_iter().filter(|(number, _)| is_chosen(*number)).map(start));
+        let failed = checks
+            .into_iter()
+            .filter_map(|(number, check)| number.filter(|_| !check.is_ok_and(|check| check.join().unwrap_or(false))));
+        failed.collect()
+    })
 }
 
 fn exchange(node: &Node, other: &NodeInfo) -> io::Result<()> {

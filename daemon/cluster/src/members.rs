@@ -7,8 +7,10 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use corering_engine::raft::{LogId, LogIndex, Member, Members, RaftError, RaftGroup, RaftNode, RaftStatus, ReplicaId};
+use corering_engine::runtime::peers::NodeId;
 use corering_groups::{UNRESPONSIVE_AFTER, Unready, superseded_voters};
 
+use super::health;
 use super::node::Node;
 use super::node_info::NodeInfo;
 use super::protocol::Refusal;
@@ -93,6 +95,19 @@ pub fn await_caught_up(node: &Node) -> Result<(RaftStatus, Vec<ReplicaId>), Refu
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Like [`await_caught_up`], before `leaving` is stopped. Heartbeats pass a hanging disk, and a link that
+/// drops large packets. So each replica must store a new entry, and each other node pass a new health check.
+pub fn await_working(node: &Node, leaving: Option<NodeId>) -> Result<(RaftStatus, Vec<ReplicaId>), Refusal> {
+    let before = node.root_group.status();
+    // Every release accepts this entry. It is refused only while others are on their way, or the leader changes.
+    let _ = node.root_group.change_members(&before, before.members.clone());
+    let (status, caught_up) = await_caught_up(node)?;
+    let stored = || status.members.iter().filter(|member| caught_up.contains(&member.id));
+    let failed = health::check_nodes(node, |number| number != leaving && stored().any(|it| Some(it.node) == number));
+    let working = stored().filter(|member| !failed.contains(&member.node)).map(|member| member.id).collect();
+    Ok((status, working))
 }
 
 /// Proposes a membership change and waits until it is committed.
@@ -290,7 +305,6 @@ pub fn has_address(status: &RaftStatus, ip: IpAddr, is_trusted: impl Fn(&NodeInf
 #[cfg(test)]
 mod tests {
     use corering_engine::raft::Term;
-    use corering_engine::runtime::peers::NodeId;
 
     use super::*;
 

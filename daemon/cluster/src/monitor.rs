@@ -147,7 +147,7 @@ impl ClusterMonitor {
         let misses_any = others.iter().any(|(_, other)| self.node.peers.peer(&other.key).unreachable.is_some());
         for (_, other) in others {
             let interval = if health::needs_probe(&self.node, &other.key) { TICK } else { CHECK_INTERVAL };
-            self.start_check(Some(other.key), interval, move |node| health::check(node, &other));
+            self.start_check(Some(other.key), interval, move |node| _ = health::check(node, &other));
         }
         // A missing node may have taken this one's former address.
         let former = self.node.peers.former_address().filter(|_| misses_any);

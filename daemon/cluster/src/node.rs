@@ -461,7 +461,7 @@ impl Cluster for Node {
             let named = |group| Some(format!("node {} has a damaged table in group {group}; see its log", node?));
             weak.extend(groups.into_iter().filter_map(named));
         }
-        weak.extend(super::health::unequal_settings(self).chain(super::health::unreported_links(self)));
+        weak.extend(super::health::unequal_peer_settings(self));
         let links = if self.groups.is_grown() { Vec::new() } else { self.broken_links(&status) };
         for (one, other) in &links {
             weak.push(format!("the link of nodes {one} and {other} is broken, although both are running"));
@@ -498,6 +498,13 @@ impl Cluster for Node {
             ..report
         };
         groups::status::add_groups(&mut report, &self.groups);
+        if report.spare_voters > 0
+            && !report.are_writes_stopped
+            && status.leader == Some(status.id)
+            && let Some(condition) = super::health::unreported_faults(self, &status.members)
+        {
+            report.advice = format!("{}, but only {condition}", report.advice);
+        }
         let reached = self
             .peers
             .others()

@@ -60,6 +60,8 @@ pub(super) fn handle_command(node: &Arc<Node>, request: &Value, stream: &mut Inc
     match (command["do"].as_str(), command["node"].as_str()) {
         (Some("drain"), Some(name)) => reply(commands::drain(node, name)),
         (Some("resume"), Some(name)) => reply(drain::resume(node, name)),
+        // An older release refuses this.
+        (Some("ping"), _) => reply(Ok(String::new())),
         (Some("chaos"), _) => {
             let fault = chaos::start_fault(node, command);
             let sent = reply(fault.clone().map(|fault| fault.to_string()));

@@ -67,6 +67,8 @@ pub struct PeerState {
     /// Its settings. Older releases report none.
     pub replicas: Option<u64>,
     pub failover_ms: Option<u64>,
+    /// It runs a release that does not report which nodes it reaches.
+    pub omits_links: bool,
     /// The cause, if its disk is faulty.
     pub disk_fault: Option<String>,
     /// The node whose full disk makes one of the peer's data groups refuse writes.

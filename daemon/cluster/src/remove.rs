@@ -1,6 +1,6 @@
 //! Removes a node from the cluster.
 //!
-//! Guards: a quorum of the remaining voters has responded since the command arrived. The removal is
+//! Guards: a quorum of the remaining voters has stored an entry since the command arrived. The removal is
 //! recorded (`removals.rs`) only once it is committed: until then an election may still need the
 //! node's vote.
 
@@ -31,14 +31,14 @@ fn check_quorum(members: &Members, caught_up: &[ReplicaId], target: &Member) -> 
 /// Removes the named node. The caller holds [`Node::operator_lock`].
 pub(super) fn remove(node: &Node, name: &str) -> Result<(), String> {
     let status = node.root_group.status();
-    let id = members::find(&status, name)?.id;
+    let &Member { id, node: number, .. } = members::find(&status, name)?;
     if id == status.id {
         return Err("that node is the leader: transfer leadership first (`corering cluster lead`)".to_owned());
     }
-    let (_, caught_up) =
-        members::await_caught_up(node).map_err(|(Refusal::Wait(reason) | Refusal::Refused(reason))| reason)?;
+    let (_, caught_up) = members::await_working(node, Some(number))
+        .map_err(|(Refusal::Wait(reason) | Refusal::Refused(reason))| reason)?;
     // After that wait, a node that has just died has been silent for a failover timeout.
-    super::groups::commands::check_removal(node, members::find(&status, name)?)?;
+    super::groups::commands::check_removal(node, members::find(&status, name)?, &caught_up)?;
     members::change_members(&*node.root_group, |status| {
         if let Some(target) = status.members.iter().find(|member| member.id == id) {
             check_quorum(&status.members, &caught_up, target)?;

@@ -93,7 +93,14 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
         Some((action @ ("drain" | "resume"), matches)) => {
             let reply =
                 request_with_retry(matches, &json!({ "do": action, "node": matches.get_one::<String>("node") }))?;
-            exit::print(format_args!("{reply}\n"))
+            exit::print(format_args!("{reply}\n"))?;
+            if action == "drain" && has_older_leader(matches) {
+                exit::warn(
+                    "the leader runs an older release, whose drain notices neither a hanging disk nor a link that drops \
+                     large packets: write a large value, and check that `corering cluster` shows the other voters in sync",
+                );
+            }
+            Ok(())
         }
         Some(("remove", matches)) => {
             let remove = || call(matches, &["CLUSTER", "REMOVE", node_name(matches)]);
@@ -188,6 +195,11 @@ pub(super) fn request_with_retry(matches: &ArgMatches, request: &serde_json::Val
         }
         invited = invitation(matches).map_err(|failure| Refusal::Wait(failure.message));
     }
+}
+
+fn has_older_leader(matches: &ArgMatches) -> bool {
+    let ping = |invitation: String| operator::send_command(&invitation, &json!({ "do": "ping" }));
+    matches!(invitation(matches).map(ping), Ok(Err(Refusal::Refused(reason))) if reason.contains("does not support"))
 }
 
 /// Waits until a server that is becoming the first node accepts clients again. The cluster exists

@@ -10,6 +10,7 @@ use corering_proof::disk::{DiskSpec, SmallDisk};
 use corering_resp::Value;
 
 use crate::common::cluster::{Cluster, NODES};
+use crate::common::frozen::Frozen;
 use crate::common::{Client, Server, SetOnDrop, corering, until};
 use crate::group_operations::{await_status, metric};
 
@@ -87,6 +88,24 @@ fn on_small_disks(test: &str, shape: &DiskSpec) -> Option<(Vec<SmallDisk>, Clust
         cluster.start(0, &[]);
     });
     Some((disks, cluster))
+}
+
+#[test]
+fn no_command_counts_on_a_disk_that_has_just_begun_to_hang() {
+    let shape = DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
+    for command in ["drain", "remove"] {
+        let Some((disks, cluster)) = on_small_disks("no_command_counts_on_a_disk_that_has_just_begun_to_hang", &shape)
+        else {
+            return;
+        };
+        cluster.move_leader_to(0);
+        until("the followers have everything", || [1, 2].map(|node| cluster.lag(node)) == [Some(0); 2]);
+        let _frozen = Frozen::new(disks[1].path());
+        // A busy machine may give another reason at first.
+        until("node 1 is named", || {
+            cluster.run(&["cluster", command, "2"]).unwrap_err().contains("node 1 is unresponsive")
+        });
+    }
 }
 
 #[test]

@@ -24,7 +24,7 @@ use super::{leadership_transfer, members};
 /// At the leader: picks one of the faults in an operator command and notifies every node. The
 /// caller must [`inject`] it on this node after it has replied to the operator.
 pub(super) fn start_fault(node: &Node, command: &Value) -> Result<Fault, Refusal> {
-    let (status, caught_up) = members::await_caught_up(node)?;
+    let (status, caught_up) = members::await_working(node, None)?;
     let responsive = || status.members.iter().filter(|member| caught_up.contains(&member.id));
     if status.members.iter().filter(|member| member.is_voter).count() < 3 {
         return Err(Refusal::Refused("the cluster has fewer than three voters: a fault would stop writes".to_owned()));

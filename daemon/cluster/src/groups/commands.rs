@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use corering_engine::backup::ClusterBackupOptions;
-use corering_engine::raft::{FeatureLevel, Member, RaftGroup as _};
+use corering_engine::raft::{FeatureLevel, Member, RaftGroup as _, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
 use corering_groups::placement::NodeState;
 use corering_groups::report::{Membership, Order};
@@ -12,6 +12,7 @@ use corering_groups::{GroupId, Groups, View};
 use serde_json::Value;
 
 use super::{root_voters, status};
+use crate::drain::link_against_quorum;
 use crate::node::Node;
 use crate::node_info::is_drained;
 use crate::protocol::Refusal;
@@ -176,17 +177,21 @@ fn back_up(node: &Node, options: ClusterBackupOptions) -> Result<String, Refusal
     Ok(text)
 }
 
-/// Checks that every group keeps a quorum without a node.
-fn check_quorums(node: &Node, leaving: NodeId) -> Result<(), String> {
-    let (view, members) = (node.groups.view(), node.root_group.status().members);
-    let stays = |voter: &&NodeId| {
-        let is_drained = members.iter().any(|member| member.node == **voter && is_drained(member));
-        **voter != leaving && !is_drained && node.groups.is_reporting(&view, **voter)
+/// Checks that every group keeps a quorum without a node. `working` are replicas of the root group.
+fn check_quorums(node: &Node, leaving: NodeId, working: &[ReplicaId]) -> Result<(), String> {
+    let (view, members, broken) = (node.groups.view(), node.root_group.status().members, node.groups.broken_links());
+    let stays = |member: &&Member| {
+        working.contains(&member.id)
+            && member.node != leaving
+            && !is_drained(member)
+            && node.groups.is_reporting(&view, member.node)
     };
-    let weak = view.groups.iter().find(|(_, group)| {
+    let weak = view.groups.iter().filter(|(_, group)| group.members.voters.contains(&leaving)).find(|(_, group)| {
         let Membership { voters, unready, .. } = &group.members;
-        let working = voters.iter().filter(stays).filter(|voter| !unready.contains(voter));
-        voters.contains(&leaving) && 2 * working.count() <= voters.len()
+        let is_ready =
+            |voter: &NodeId| !unready.contains(voter) && members.iter().filter(stays).any(|it| it.node == *voter);
+        let ready = Vec::from_iter(voters.iter().copied().filter(is_ready));
+        2 * ready.len() <= voters.len() || link_against_quorum(&ready, voters.len(), &broken).is_some()
     });
     weak.map_or(Ok(()), |(group, _)| Err(format!("group {group} would stop without node {leaving}")))
 }
@@ -232,13 +237,16 @@ pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let unfinished =
         |why| Refusal::Wait(format!("{why}; do not stop it. `corering cluster resume {number}` cancels the drain"));
     if has_replicas_to_move(groups, &view, number) {
-        let left = format!("node {number} has {count} replicas left");
+        let mut left = format!("node {number} has {count} replicas left");
+        if !groups.broken_links().is_empty() {
+            left += "; a move over a broken link waits for its repair (see `corering cluster`)";
+        }
         return Err(match groups.space_shortage(&view) {
             Some(shortage) => unfinished(format!("{shortage}; {left}")),
             None => Refusal::Wait(format!("{IN_PROGRESS}{left}")),
         });
     }
-    check_quorums(node, number).map_err(unfinished)?;
+    check_quorums(node, number, &members::await_working(node, Some(number))?.1).map_err(unfinished)?;
     if held.any(|group| group.leader.is_none_or(|leader| leader == number)) {
         return Err(unfinished(format!("node {number} still leads a group")));
     }
@@ -249,7 +257,7 @@ pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
 }
 
 /// A removed node can no longer talk to the others, so its replicas would be lost.
-pub(crate) fn check_removal(node: &Node, member: &Member) -> Result<(), String> {
+pub(crate) fn check_removal(node: &Node, member: &Member, working: &[ReplicaId]) -> Result<(), String> {
     if !node.groups.is_grown() {
         return Ok(());
     }
@@ -275,7 +283,7 @@ pub(crate) fn check_removal(node: &Node, member: &Member) -> Result<(), String> 
     if !view.slot_map().is_complete() || view.groups.values().any(|group| group.members.voters.is_empty()) {
         return Err("some groups have not reported their members".to_owned());
     }
-    check_quorums(node, leaving)
+    check_quorums(node, leaving, working)
 }
 
 #[cfg(test)]

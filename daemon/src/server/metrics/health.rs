@@ -24,9 +24,11 @@ pub(super) fn is_ready(sources: &MetricSources) -> bool {
 
 /// Its heartbeats may still arrive.
 fn misses_leader(node: &Node) -> bool {
-    let leader = members::leader(&node.root_group.status()).map(|leader| leader.node);
-    let link = node.groups.own_node().zip(leader).filter(|(own, leader)| own != leader);
-    link.is_some_and(|link| node.groups.broken_links().contains(&link))
+    let (status, own) = (node.root_group.status(), node.groups.own_node());
+    let Some(leader) = members::leader(&status).filter(|leader| Some(leader.node) != own) else { return false };
+    let peer = NodeInfo::from_member(leader).map(|info| node.peers.peer(&info.key));
+    own.is_some_and(|own| node.groups.broken_links().contains(&(own, leader.node)))
+        || peer.is_some_and(|peer| peer.omits_links && peer.unreachable.is_some())
 }
 
 /// Any thread of such a server may come to wait for the disk, and hold a shard meanwhile.
@@ -48,5 +50,9 @@ pub(super) fn cluster_refuses_writes(node: &Node, report: &ClusterReport, servin
     let is_full = serving.map_or(leader.refuses_writes, |shared| {
         shared.stats.refuses_writes() && (report.groups.is_empty() || report.totals.led > 0)
     });
-    is_full || report.are_writes_stopped || leader.are_writes_stopped || report.totals.leaderless > 0
+    is_full
+        || misses_leader(node)
+        || report.are_writes_stopped
+        || leader.are_writes_stopped
+        || report.totals.leaderless > 0
 }

@@ -2,7 +2,6 @@
 //! reported to operators.
 
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use corering_engine::{Engine, Keyspace, Options, WriteOptions};
@@ -11,6 +10,7 @@ use corering_proof::disk::{DiskSpec, SmallDisk};
 use super::{TestDir, flip_bit, metric};
 use crate::backup::{expect_failure, expect_success, text};
 use crate::common::cluster::Cluster;
+use crate::common::frozen::Frozen;
 use crate::common::{Client, Server, corering, until};
 
 fn serve_with_archive(home: &TestDir, name: &str) -> Server {
@@ -196,15 +196,6 @@ fn unusable_directories_and_failed_backups_are_reported() {
     assert_eq!(state(), [false, true, true]);
 }
 
-/// A frozen file system, on which every write blocks. Thawed on drop.
-struct Frozen(PathBuf);
-
-impl Drop for Frozen {
-    fn drop(&mut self) {
-        let _ = Command::new("fsfreeze").arg("--unfreeze").arg(&self.0).status();
-    }
-}
-
 #[test]
 fn a_destination_that_hangs_delays_no_write() {
     let shape = DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
@@ -216,8 +207,7 @@ fn a_destination_that_hangs_delays_no_write() {
         home.serve("data", &[&small[..], &["--save-to", text(&backup), "--keep-log", text(&archive)]].concat());
     let mut client = server.client();
     client.ok("SAVE");
-    let frozen = Frozen(disk.path());
-    expect_success(&Command::new("fsfreeze").arg("--freeze").arg(&frozen.0).output().unwrap());
+    let frozen = Frozen::new(disk.path());
     assert!(!client.cmd("BGSAVE").is_error());
     until("the archive lags", || metric(&server, "corering_keep_log_lag_seconds") > 2.0);
     // Write enough for several segments and memtable flushes.
@@ -236,8 +226,7 @@ fn a_node_whose_backup_hangs_still_changes_its_role() {
     let Some(disk) = SmallDisk::create("a_node_whose_backup_hangs_still_changes_its_role", &shape) else { return };
     let backup: &str = text(&disk.path().join("image")).to_owned().leak();
     let cluster = Cluster::new(vec!["--save-to", backup, "--groups-per-node", "0", "--failover", "1500"].leak());
-    let frozen = Frozen(disk.path());
-    expect_success(&Command::new("fsfreeze").arg("--freeze").arg(&frozen.0).output().unwrap());
+    let _frozen = Frozen::new(disk.path());
     let first = cluster.leader();
     let mut client = Client::connect(cluster.port(first));
     assert!(!client.cmd("BGSAVE").is_error());

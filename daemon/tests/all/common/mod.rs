@@ -6,6 +6,7 @@ pub mod client;
 pub mod cluster;
 pub mod dialogue;
 pub mod endpoint;
+pub mod frozen;
 pub mod redis;
 pub mod server;
 pub mod topology;
