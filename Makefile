@@ -21,7 +21,7 @@ help:
 #: make soak        run the long tests, then new seeds for MINUTES=60; PARTS="upgrade growth" selects from scripts/soak.sh
 #: make lint        check formatting and lints of the whole repository
 #: make references  regenerate include/corering.h and docs/{commands,settings,metrics}.md from the code
-#: make sim         run the deterministic simulation of the engine on all cores: SEEDS=0..20000
+#: make sim         run the deterministic simulation of the engine on all cores: SEEDS=0..2000
 #: make sim-copies  simulate a three-node cluster: SEEDS=0..100000; COURSE=joining::empty selects another test
 #: make bench       benchmark against other engines: SIZE=full WORKLOADS="put_durable_1 server" RESUME=1
 #: make bench-micro run microbenchmarks of each step of a put and a get

@@ -11,10 +11,14 @@
 # upgrade     upgrades clusters of each release node by node under load. It needs root.
 # growth      grows a cluster to five nodes and shrinks it again, under load and faults. It needs root.
 # groups      simulates a million transactions and 1,000 splits under faults, and a crash at each write of a split and a move.
-# seeds       repeats rounds of new seeds, fuzzing, crash tests, real-disk tests and failovers. No round starts after MINUTES.
+# sim         runs 2,000 new seeds of the engine's scenarios, which also flip every bit of a database.
+# crashes     crashes the engine's simulations at every point of two new seeds.
+# kills       repeats the tests that kill real processes or fail real disks, with more rounds.
+# fuzz        fuzzes each decoder.
+# seeds       repeats the simulations and property tests with new seeds. No round starts after MINUTES.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-parts=(readme packages clients backends topologies failovers migration upgrade growth groups seeds)
+parts=(readme packages clients backends topologies failovers migration upgrade growth groups sim crashes kills fuzz seeds)
 usage="usage: soak.sh MINUTES [part ...]; the parts are: ${parts[*]}"
 minutes=${1:?$usage}
 shift
@@ -158,21 +162,38 @@ soak_groups() {
     simulate_groups 0..12 --skip histories_are
 }
 
-soak_seeds() {
-    local until=$((SECONDS + minutes * 60)) first
+draw_first_seed() {
+    first=$((RANDOM * 32768 + RANDOM))
+    say "seeds from $first"
+}
+
+soak_sim() {
+    draw_first_seed
+    make sim SEEDS="$first..$((first + 2000))"
+}
+
+soak_crashes() {
+    draw_first_seed
+    # Without SIM_SEEDS, these try only a sample of their crash points.
+    NEXTEST_PROFILE=soak SIM_SEEDS="$first..$((first + 2))" bash scripts/cargo.sh test corering-engine --test sim --test anchor -- \
+        {backup,bulk_load,collections,encryption,eviction,growth,logged_load,range_deletes,reshard}::
+}
+
+soak_kills() {
     export NEXTEST_PROFILE=soak
     bash scripts/cargo.sh test corering-peers --test smoke -- --ignored
+    CORERING_TEST_TAKE_OVERS=100 CORERING_TEST_CRASH_ROUNDS=30 CORERING_TEST_HISTORY_ROUNDS=30 CORERING_TEST_MESSAGES=1000000 \
+        bash scripts/cargo.sh test "corering corering-engine" --test all --test real --test anchor -- cluster crash:: history:: disk kills::
+    CORERING_TEST_CONSENSUS=paxos CORERING_TEST_TAKE_OVERS=100 bash scripts/cargo.sh test corering --test all --test anchor -- cluster
+}
+
+soak_fuzz() { make fuzz SECONDS=10; }
+
+soak_seeds() {
+    local until=$((SECONDS + minutes * 60))
     while :; do
-        first=$((RANDOM * 32768 + RANDOM))
-        say "seeds from $first"
-        make sim SEEDS="$first..$((first + 5000))"
-        SIM_SEEDS="$first..$((first + 50))" bash scripts/cargo.sh test corering-engine --test sim --test anchor
-        simulate_groups "$first..$((first + 50))" histories_are
-        PROPTEST_RNG_SEED=$first bash scripts/cargo.sh test all --lib
-        make fuzz SECONDS=10
-        CORERING_TEST_TAKE_OVERS=100 CORERING_TEST_CRASH_ROUNDS=30 CORERING_TEST_HISTORY_ROUNDS=30 CORERING_TEST_MESSAGES=1000000 \
-            bash scripts/cargo.sh test "corering corering-engine" --test all --test real --test anchor -- cluster crash:: history:: disk kills::
-        CORERING_TEST_CONSENSUS=paxos CORERING_TEST_TAKE_OVERS=100 bash scripts/cargo.sh test corering --test all --test anchor -- cluster
+        draw_first_seed
+        NEXTEST_PROFILE=soak SIM_SEED_OFFSET=$first PROPTEST_RNG_SEED=$first bash scripts/cargo.sh test all --lib --test sim -- --skip planted::
         [ "$SECONDS" -lt "$until" ] || break
     done
 }

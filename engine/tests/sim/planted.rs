@@ -7,7 +7,7 @@
 
 use corering_engine::canary::{Canary, plant};
 use corering_engine::raft::Algorithm;
-use corering_simulator::harness::{run_seeds, seeds_from_env};
+use corering_simulator::harness::run_seeds;
 
 use crate::consensus_faults::{damage, demotion, slow_disks, timeouts, votes};
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
 ///
 /// `seeds` is the number of seeds, from 0, that the scenario's own test runs.
 pub fn assert_detected<T: Send>(canary: Canary, seeds: u64, run: fn(u64) -> Result<T, String>, expected: &[&str]) {
-    let seeds = seeds_from_env(0..seeds);
+    let seeds = 0..seeds;
     let failure_of = |seed: u64, canary| {
         let planted = |seed| {
             plant(canary);

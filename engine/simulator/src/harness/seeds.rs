@@ -13,6 +13,8 @@ use crate::core::panic_message;
 /// The environment variable that selects a test's seeds: a range such as `100..2000`, or a single
 /// seed.
 pub const SEEDS_VARIABLE: &str = "SIM_SEEDS";
+/// The environment variable that is added to each test's own seeds: new cases at the usual cost.
+const OFFSET_VARIABLE: &str = "SIM_SEED_OFFSET";
 
 /// The seeds from [`SEEDS_VARIABLE`], or `default` if it is unset. During a replay, only the
 /// replayed seed.
@@ -22,7 +24,11 @@ pub fn seeds_from_env(default: Range<u64>) -> Range<u64> {
     {
         return seed..seed + 1;
     }
-    let Ok(text) = std::env::var(SEEDS_VARIABLE) else { return default };
+    let Ok(text) = std::env::var(SEEDS_VARIABLE) else {
+        let offset: u64 =
+            std::env::var(OFFSET_VARIABLE).map_or(0, |text| text.parse().expect("the offset is a number"));
+        return default.start + offset..default.end + offset;
+    };
     parse_seeds(&text).unwrap_or_else(|| panic!("{SEEDS_VARIABLE}={text} is neither a seed nor a range like 0..100"))
 }
 
