@@ -200,8 +200,9 @@ private:
         found = leases_.find(number);
         if (found != leases_.end()) {
             lease &one = found->second;
-            one.due = sent + one.interval();
             one.failed = code < 0;
+            /* An early repeat lets the lease outlast an outage that ends in time. */
+            one.due = sent + (one.failed ? std::min(one.interval(), milliseconds(250)) : one.interval());
             if (!one.failed) {
                 one.renewed = sent;
             } else if (!corering_status_is_retryable(code) && one.token == then.token && !one.upgrading) {

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 #: The shortest time for which the first renewal of a pass waits for a server, in seconds.
 _WAIT_MIN = 1.0
+#: A failed renewal is repeated sooner, so that its lease outlasts an outage that ends in time.
+_RETRY_AFTER = 0.25
 
 
 class _Lease:
@@ -120,10 +122,10 @@ class KeepAliveThread:
             if lease.due - lease.ttl / 6 <= started and (now := time.monotonic()) < end:
                 lib.corering_set_deadline(math.ceil(1000 * wait))
                 if is_renewed := send():
-                    lease.renewed_at = now
+                    lease.renewed_at, lease.due = now, now + lease.ttl / 3
                 else:
-                    wait = short_wait
-                lease.due, lease.has_failed = now + lease.ttl / 3, not is_renewed
+                    wait, lease.due = short_wait, now + min(lease.ttl / 3, _RETRY_AFTER)
+                lease.has_failed = not is_renewed
         return min((renewal.lease.due for renewal in renewals), default=math.inf)
 
     def _end(self, keys: list[Any]) -> None:
