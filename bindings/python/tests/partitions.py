@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import subprocess
 import sys
 import time
@@ -111,6 +112,18 @@ def test_a_group_that_does_not_answer_costs_only_its_own_locks(tmp_path: Path) -
         assert session.lost is None and any(lost) and not all(lost)
         until(lambda: not any(isinstance(lock.lost, corering.DisconnectedError) for lock in locks))
         assert [lock.lost is not None for lock in locks] == lost
+
+
+def test_chaos_waits_while_a_link_between_followers_is_broken(tmp_path: Path) -> None:
+    with Network(40) as network:
+        nodes = network.enter_context(cluster(tmp_path, lambda path, *flags: network.node(path, "--chaos", "yes", *flags)))
+        leader = nodes.leader()
+        one, two = (number for number, node in enumerate(nodes.nodes) if node is not leader)
+        ip(f"route add blackhole {network.host(two)}", wrapper=network.wrappers[one])
+        url = ["--url", f"redis://{leader.address}"]
+        until(lambda: "0 of them can fail" in tool("cluster", *url))
+        chaos = network.spawn(os.environ["CORERING_TEST_SERVER"], "chaos", "kill", "--count", "1", *url)
+        assert chaos.stdout is not None and any(b"a link between voters is broken" in line for line in chaos.stdout)
 
 
 SYN = "tcp flags & (syn|ack) == syn"

@@ -1,7 +1,7 @@
 //! Fault injection (chaos testing) in a running cluster. docs/chaos.md has the table of states.
 //!
 //! Guards: a fault starts only if every node allows it, is caught up and knows of no other active
-//! fault. Every fault ends by itself.
+//! fault, and if the status has a spare voter. Every fault ends by itself.
 //! Leaves to the command line: scheduling the next fault.
 
 mod effects;
@@ -10,34 +10,42 @@ pub mod process;
 
 use std::sync::Arc;
 
-use corering_engine::raft::{Member, RaftGroup as _, RaftStatus};
+use corering_engine::raft::{Member, RaftGroup as _, RaftStatus, ReplicaId};
 use serde_json::{Value, json};
 
 pub use self::effects::{ChaosExecutor, ChaosTransport};
 pub use self::fault::{Chaos, DURATION_MAX, Fault, FaultKind};
-use super::groups::status::describe_weakest;
 use super::node::Node;
 use super::node_info::{NodeInfo, is_drained};
 use super::protocol::Refusal;
-use super::{leadership_transfer, members};
+use super::status::Cluster as _;
+use super::{health, leadership_transfer, members};
 
 /// At the leader: picks one of the faults in an operator command and notifies every node. The
 /// caller must [`inject`] it on this node after it has replied to the operator.
 pub(super) fn start_fault(node: &Node, command: &Value) -> Result<Fault, Refusal> {
-    let (status, caught_up) = members::await_working(node, None)?;
+    let (status, caught_up) = members::await_caught_up(node)?;
     let responsive = || status.members.iter().filter(|member| caught_up.contains(&member.id));
     if status.members.iter().filter(|member| member.is_voter).count() < 3 {
         return Err(Refusal::Refused("the cluster has fewer than three voters: a fault would stop writes".to_owned()));
     }
     let fault = pick_fault(&status, command).map_err(Refusal::Refused)?;
     responsive().try_for_each(|member| notify_member(node, member, None))?;
-    if let Some(member) = status.members.iter().find(|member| !caught_up.contains(&member.id) || is_drained(member)) {
-        return Err(Refusal::Wait(format!("node {} is unresponsive, lagging or drained", member.node)));
+    let require_all =
+        |ready: &[ReplicaId]| match status.members.iter().find(|it| !ready.contains(&it.id) || is_drained(it)) {
+            Some(member) => Err(Refusal::Wait(format!("node {} is unresponsive, lagging or drained", member.node))),
+            None => Ok(()),
+        };
+    require_all(&caught_up)?;
+    let report = node.report();
+    // The leader can test only its own links.
+    let is_untested =
+        node.groups.own_node() == Some(fault.node) && health::unreported_faults(node, &status.members).is_some();
+    if report.spare_voters == 0 || report.are_writes_stopped || is_untested {
+        return Err(Refusal::Wait(report.advice));
     }
-    let health = node.groups.health(&node.groups.view(), &[]);
-    if let Some(reason) = describe_weakest(&health).filter(|_| health.iter().any(|group| group.spare_voters == 0)) {
-        return Err(Refusal::Wait(reason));
-    }
+    // Last, because it writes an entry, and a command may wait for hours.
+    require_all(&members::await_working(node, None)?.1)?;
     let mut target_last: Vec<&Member> = responsive().collect();
     target_last.sort_by_key(|member| member.node == fault.node);
     target_last.into_iter().try_for_each(|member| notify_member(node, member, Some(&fault)))?;
