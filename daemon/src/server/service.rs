@@ -177,6 +177,9 @@ impl Service {
         if save && let Err(error) = engine.checkpoint() {
             return Err(close_after(&engine, error.into()));
         }
+        if engine.stats().shards.iter().any(|shard| shard.damaged_blocks > 0) {
+            tracing::warn!("a table is still damaged or missing, so the next start may fail; run `corering check`");
+        }
         engine.close()?;
         if let Some(backups) = backups {
             backups.stop();

@@ -23,6 +23,12 @@ fn failing_keys(client: &mut Client) -> BTreeSet<usize> {
     (0..KEYS).filter(fails).collect()
 }
 
+/// Compacts, and returns the output. Its inputs are removed in the background.
+fn compacted_table(home: &TestDir, client: &mut Client) -> std::path::PathBuf {
+    compact(client);
+    home.files("data/shard-0000/tables", "table").into_iter().max().unwrap()
+}
+
 fn make_damaged_database(home: &TestDir) {
     let mut server = home.serve("data", &[]);
     fill(&mut server.client());
@@ -35,8 +41,7 @@ fn damage_that_only_a_backup_has_found_is_reported() {
     let home = TestDir::new();
     let server = home.serve("data", &["--metrics", "127.0.0.1:0"]);
     fill(&mut server.client());
-    compact(&mut server.client());
-    flip_bit(&home.largest_table("data/shard-0000/tables"), 100_000);
+    flip_bit(&compacted_table(&home, &mut server.client()), 100_000);
     assert_eq!(metric(&server, r#"corering_damaged_blocks{shard="0"}"#), 0.0);
     assert_eq!(expect_failure(&home.run("backup", &["data", "image"], &[])).0, 2);
     assert_eq!(metric(&server, r#"corering_damaged_blocks{shard="0"}"#), 1.0);
@@ -48,9 +53,8 @@ fn a_table_that_no_longer_opens_is_replaced_if_the_server_can_still_read_it() {
         let home = TestDir::new();
         let mut server = home.serve("data", &["--metrics", "127.0.0.1:0"]);
         fill(&mut server.client());
-        compact(&mut server.client());
+        let table = compacted_table(&home, &mut server.client());
         assert_eq!(failing_keys(&mut server.client()).len(), 0);
-        let table = home.largest_table("data/shard-0000/tables");
         let bytes = std::fs::read(&table).unwrap();
         let filter_end = bytes[..bytes.len() - FOOTER_LEN].iter().rposition(|byte| *byte != 0).unwrap();
         let back_up = || home.run("backup", &["data", "image"], &[]);
@@ -69,6 +73,8 @@ fn a_table_that_no_longer_opens_is_replaced_if_the_server_can_still_read_it() {
         if fault == "truncated" {
             assert!(expect_failure(&back_up()).1.contains(text(&table)));
             assert_eq!(damaged(), 1.0);
+            server.stop();
+            assert!(server.log_text().contains("the next start may fail"));
             continue;
         }
         expect_success(&back_up());
