@@ -84,7 +84,8 @@ static void *make_handle(enum what what, struct call *call, corering_db *db)
         CHECK_OK(corering_load_begin(db, NULL, &load));
         return load;
     case TX:
-        CHECK_OK(corering_tx_begin(db, NULL, &tx));
+        /* Under valgrind on a busy machine, a row may take longer than the default timeout. */
+        CHECK_OK(corering_tx_begin(db, &(corering_tx_options){.struct_size = sizeof(corering_tx_options), .timeout_ms = 3600000}, &tx));
         return tx;
     default:
         CHECK_OK(corering_queue_new(db, 64, &queue));
