@@ -65,12 +65,17 @@ struct lock_options {
 
 namespace detail {
 
+/* Declared here, because the names of <unistd.h> would collide with those of programs. */
+int process_id() noexcept __asm__("getpid") __attribute__((visibility("default")));
+
 /* The locks that a session's keep-alive thread renews. Shared with the locks, which may outlive the
  * session object. */
 class roster {
 public:
     using clock = std::chrono::steady_clock;
 
+    /* A forked child has no keep-alive thread, and that thread may have held the mutex. */
+    bool is_inherited() const noexcept { return process_ != process_id(); }
     /* Registers a lock and returns its number in the roster. */
     std::uint64_t hold(bytes name, std::uint64_t token, milliseconds ttl) {
         const std::lock_guard<std::mutex> held(mutex_);
@@ -200,18 +205,21 @@ private:
         found = leases_.find(number);
         if (found != leases_.end()) {
             lease &one = found->second;
-            one.failed = code < 0;
+            const bool is_refused = code < 0 && !corering_status_is_retryable(code);
+            /* An upgrade replaces the token, and restarts the lease itself. */
+            one.failed = code < 0 && !(is_refused && (one.token != then.token || one.upgrading));
             /* An early repeat lets the lease outlast an outage that ends in time. */
             one.due = sent + (one.failed ? std::min(one.interval(), milliseconds(250)) : one.interval());
             if (!one.failed) {
                 one.renewed = sent;
-            } else if (!corering_status_is_retryable(code) && one.token == then.token && !one.upgrading) {
+            } else if (is_refused) {
                 one.lost = code;
             }
         }
         return code >= 0;
     }
 
+    const int process_ = process_id();
     mutable std::mutex mutex_{};
     std::condition_variable changed_{};
     std::map<std::uint64_t, lease> leases_{};
@@ -231,7 +239,7 @@ struct released {
     bool expired;
 };
 
-/// A held lock, released on destruction. Its fencing token can guard writes:
+/// A held lock, released on destruction, except in a forked child. Its fencing token can guard writes:
 /// `db.put(k, v, guarded_by(lock))`.
 class lock {
 public:
@@ -246,7 +254,8 @@ public:
     }
     lock(lock &&other) noexcept
         : db_(std::exchange(other.db_, nullptr)), session_(other.session_), name_(other.name_),
-          grant_(other.grant_), options_(other.options_), renewals_(std::move(other.renewals_)), number_(other.number_) {}
+          grant_(other.grant_), options_(other.options_), renewals_(std::move(other.renewals_)), number_(other.number_),
+          process_(other.process_) {}
     lock &operator=(lock &&other) noexcept {
         if (this != &other) {
             release_quietly();
@@ -257,6 +266,7 @@ public:
             options_ = other.options_;
             renewals_ = std::move(other.renewals_);
             number_ = other.number_;
+            process_ = other.process_;
         }
         return *this;
     }
@@ -348,7 +358,7 @@ private:
     friend class completion_queue;
 
     void release_quietly() noexcept {
-        if (db_ != nullptr) {
+        if (db_ != nullptr && process_ == detail::process_id()) {
             stop_renewal();
             const auto raw = options_.raw();
             (void)corering_lock_release(db_, &session_, name_->data(), name_->size(), grant_.token, &raw, nullptr,
@@ -357,7 +367,7 @@ private:
     }
 
     void stop_renewal() noexcept {
-        if (renewals_) {
+        if (renewals_ && !renewals_->is_inherited()) {
             renewals_->stop_renewal(number_);
         }
     }
@@ -371,6 +381,7 @@ private:
     /* Null: the lock is not renewed automatically. */
     std::shared_ptr<detail::roster> renewals_;
     std::uint64_t number_ = 0;
+    int process_ = detail::process_id();
 };
 
 /// Options for a write that takes effect only while `held` is held.
@@ -583,6 +594,11 @@ private:
 
         session_state(corering_db *of, corering_session session) : db(of), key(session) {}
         void stop() {
+            if (roster->is_inherited()) {
+                /* Leaked, because their destructors would wait for the parent's thread. */
+                (void)new auto(std::make_pair(roster, std::move(thread)));
+                return;
+            }
             roster->stop();
             if (thread.joinable()) {
                 thread.join();
@@ -603,7 +619,9 @@ private:
     void end_quietly() noexcept {
         if (state_) {
             state_->stop();
-            (void)corering_session_end(state_->db, &state_->key);
+            if (!state_->roster->is_inherited()) {
+                (void)corering_session_end(state_->db, &state_->key);
+            }
             state_.reset();
         }
     }

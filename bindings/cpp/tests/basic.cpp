@@ -8,8 +8,10 @@
 #include <cstdlib>
 #include <map>
 #include <poll.h>
+#include <sys/wait.h>
 #include <thread>
 #include <type_traits>
+#include <unistd.h>
 
 namespace {
 
@@ -428,6 +430,23 @@ void keeping_alive(corering::db &db) {
     CHECK(thrown([&] { corering::session::attach(db.raw(), key); }).code == CORERING_ERROR_NO_SESSION);
 }
 
+void inherited_locks(corering::db &db) {
+    auto session = db.new_session();
+    auto lock = session.acquire("inherited");
+    const pid_t child = fork();
+    if (child == 0) {
+        alarm(60);
+        {
+            const auto own_session = std::move(session);
+            const auto own_lock = std::move(lock);
+        }
+        _exit(0);
+    }
+    int status = -1;
+    CHECK(waitpid(child, &status, 0) == child && status == 0);
+    CHECK(db.put("k", "alive", guarded_by(lock)) > 0);
+}
+
 void asynchronous_locks(corering::db &db) {
     auto holder = db.new_session(), waiter = db.new_session();
     auto queue = db.new_queue(8);
@@ -812,6 +831,7 @@ int main(int argc, char **argv) {
     locks_keep_their_options(db);
     locks_are_kept_alive(db);
     keeping_alive(db);
+    inherited_locks(db);
     asynchronous_locks(db);
     losses(db);
     recipes(db);

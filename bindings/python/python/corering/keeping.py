@@ -2,7 +2,7 @@
 
 Guards: the thread runs only while there are sessions, does not keep their owners from being
 garbage-collected, and never waits for the disk. It is a real thread under gevent too. A group of a cluster
-that does not answer delays the renewals in other groups by about a third of a ttl.
+that does not answer delays the renewals of sessions by at most about half a ttl.
 """
 
 from __future__ import annotations
@@ -192,11 +192,11 @@ class KeepAlive:
         if _is_permanent_error(status):
             lost = last_error(status)
             with self._thread.lock:
-                # The lock is lost, unless it was released meanwhile or an upgrade changed its
-                # token.
-                if hold in self._held and hold.token == token and not hold.upgrading:
-                    hold.lost = lost
-                    del self._held[hold]
+                # An upgrade replaces the token, and restarts the lease itself.
+                if hold not in self._held or hold.token != token or hold.upgrading:
+                    return True
+                hold.lost = lost
+                del self._held[hold]
         return status >= 0
 
 
