@@ -372,7 +372,7 @@ fn each_misuse_gets_its_error_code() {
 fn tx_info_reports_limits_and_usage() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
-    let id = begin(&mut client, "ISOLATION SNAPSHOT TIMEOUT 30000");
+    let id = begin(&mut client, "ISOLATION SNAPSHOT TIMEOUT 600000");
     client.ok(&format!("TX.SET {id} key value"));
     client.cmd(&format!("TX.GET {id} other"));
     let info = client.cmd(&format!("TX.INFO {id}"));
@@ -383,7 +383,7 @@ fn tx_info_reports_limits_and_usage() {
     };
     assert_eq!(field("isolation"), bulk("snapshot"));
     assert_eq!((field("write-bytes"), field("reads")), (Value::Integer(8), Value::Integer(1)));
-    assert_eq!((field("read-only"), field("age-ms-max")), (Value::Integer(0), Value::Integer(30_000)));
+    assert_eq!((field("read-only"), field("age-ms-max")), (Value::Integer(0), Value::Integer(600_000)));
     let max = field("write-bytes-max").as_integer().unwrap() as usize;
     let big = vec![b'x'; 60 << 20];
     let mut refusal = None;
