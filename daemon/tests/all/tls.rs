@@ -441,3 +441,37 @@ fn the_tools_trust_the_certificates_of_ssl_cert_file() {
     });
     assert_eq!(connects, [false, true]);
 }
+
+#[test]
+fn a_listed_client_certificate_vouches_for_no_other() {
+    let ca = TestCa::new();
+    let ([cert, key], issued) = (ca.issue("server", "localhost"), ca.issue("client", "client"));
+    for (is_ca, lists_ca) in [(IsCa::ExplicitNoCa, false), (IsCa::ExplicitNoCa, true), (IsCa::NoCa, true)] {
+        let mut params = CertificateParams::new(vec!["app".to_owned()]).unwrap();
+        params.is_ca = is_ca;
+        let own_key = KeyPair::generate().unwrap();
+        let own_pem = own_key.serialize_pem();
+        let app = TestCa { issuer: CertifiedIssuer::self_signed(params, own_key).unwrap(), ..TestCa::new() };
+        let list = app.issuer.pem() + &if lists_ca { ca.issuer.pem() } else { String::new() };
+        let [list, own @ ..] =
+            [("list", list), ("own.crt", app.issuer.pem()), ("own.key", own_pem)].map(|(name, pem)| {
+                std::fs::write(app.path(name), pem).unwrap();
+                app.path(name).display().to_string()
+            });
+        let server = Server::start(&[
+            "--tls-cert-file",
+            &cert,
+            "--tls-key-file",
+            &key,
+            "--tls-ca-cert-file",
+            &list,
+            "--tls",
+            "yes",
+        ]);
+        for version in [&TLS12, &TLS13] {
+            let is_accepted = |files| ca.client_with_version(version, &server, "localhost", Some(files)).is_ok();
+            let other = app.issue("other", "other");
+            assert_eq!([&own, &issued, &other].map(is_accepted), [true, lists_ca, false]);
+        }
+    }
+}

@@ -57,7 +57,10 @@ pub fn with_key(
 /// Verifies client certificates.
 #[derive(Debug)]
 pub struct ClientVerifier {
+    /// Takes every listed certificate for a CA, so it verifies no others than those.
     standard: Arc<dyn ClientCertVerifier>,
+    /// Trusts those that are CAs, if there are any.
+    of_issuers: Option<Arc<dyn ClientCertVerifier>>,
     authorities: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -67,13 +70,18 @@ impl ClientVerifier {
         authorities: Vec<CertificateDer<'static>>,
         provider: Arc<CryptoProvider>,
     ) -> Result<Arc<ClientVerifier>, String> {
-        let mut roots = RootCertStore::empty();
-        for certificate in &authorities {
-            roots.add(certificate.clone()).map_err(|error| error.to_string())?;
-        }
-        let algorithms = provider.signature_verification_algorithms;
-        let standard = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        Ok(Arc::new(ClientVerifier { standard: standard.map_err(|error| error.to_string())?, authorities, algorithms }))
+        let trusting = |certificates: Vec<&CertificateDer<'static>>| {
+            let mut roots = RootCertStore::empty();
+            for certificate in certificates {
+                roots.add(certificate.clone()).map_err(|error| error.to_string())?;
+            }
+            let built = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build();
+            built.map_err(|error| error.to_string())
+        };
+        let standard = trusting(authorities.iter().collect())?;
+        let issuers = authorities.iter().filter(|listed| parse(listed).is_ok_and(|listed| listed.is_authority()));
+        let (of_issuers, algorithms) = (trusting(issuers.collect()).ok(), provider.signature_verification_algorithms);
+        Ok(Arc::new(ClientVerifier { standard, of_issuers, authorities, algorithms }))
     }
 
     fn verify_fallback(&self, presented: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
@@ -99,7 +107,7 @@ impl ClientVerifier {
             let has_name_constraints =
                 anchor_from_trusted_cert(authority).map_or(true, |anchor| anchor.name_constraints.is_some());
             let authority = parse(authority)?;
-            if has_name_constraints || authority.subject != certificate.issuer {
+            if has_name_constraints || !authority.is_authority() || authority.subject != certificate.issuer {
                 continue;
             }
             if self.is_signed_by(&certificate, &authority)? {
@@ -130,7 +138,9 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.standard.verify_client_cert(end_entity, intermediates, now) {
+        let is_listed = self.authorities.iter().any(|listed| listed == end_entity);
+        let verifier = if is_listed { &self.standard } else { self.of_issuers.as_ref().ok_or(UNKNOWN_ISSUER)? };
+        match verifier.verify_client_cert(end_entity, intermediates, now) {
             Err(error) if is_unsupported_form(&error) => {
                 self.verify_fallback(end_entity, now).map(|()| ClientCertVerified::assertion())
             }

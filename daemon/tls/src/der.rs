@@ -6,6 +6,7 @@
 
 use jiff::civil::{Date, date};
 
+const BOOLEAN: u8 = 0x01;
 const INTEGER: u8 = 0x02;
 const BIT_STRING: u8 = 0x03;
 const OBJECT_ID: u8 = 0x06;
@@ -18,6 +19,10 @@ const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 /// The version field, which v1 certificates omit.
 const VERSION: u8 = 0xa0;
+const EXTENSIONS: u8 = 0xa3;
+const KEY_USAGE: &[u8] = &[0x55, 0x1d, 0x0f];
+const KEY_CERT_SIGN: u8 = 0x04;
+const BASIC_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 0x13];
 
 /// A DER element: its tag, its contents and its complete encoding.
 struct Element<'a> {
@@ -51,6 +56,10 @@ fn expect_element<'a>(bytes: &mut &'a [u8], tag: u8) -> Option<Element<'a>> {
     next_element(bytes).filter(|element| element.tag == tag)
 }
 
+fn elements(mut bytes: &[u8]) -> impl Iterator<Item = Element<'_>> {
+    std::iter::from_fn(move || next_element(&mut bytes))
+}
+
 #[derive(Debug)]
 pub struct Certificate<'a> {
     pub is_v1: bool,
@@ -66,6 +75,7 @@ pub struct Certificate<'a> {
     pub not_after: i64,
     /// The subject's public key, with its algorithm.
     pub key: &'a [u8],
+    after_key: &'a [u8],
 }
 
 impl Certificate<'_> {
@@ -103,6 +113,26 @@ impl Certificate<'_> {
             not_before,
             not_after,
             key,
+            after_key: tbs,
+        })
+    }
+
+    /// Whether it may issue certificates if it is trusted, by OpenSSL's rules.
+    pub fn is_authority(&self) -> bool {
+        let signs = self.extension(KEY_USAGE).map(|bits| bits.get(1).is_some_and(|bits| bits & KEY_CERT_SIGN != 0));
+        match self.extension(BASIC_CONSTRAINTS) {
+            Some(constraints) => signs != Some(false) && matches!(constraints, [BOOLEAN, 1, 1..=255, ..]),
+            None => signs.unwrap_or(self.is_v1 && self.issuer == self.subject),
+        }
+    }
+
+    /// The contents of an extension's value.
+    fn extension(&self, id: &[u8]) -> Option<&[u8]> {
+        let list = elements(elements(self.after_key).find(|field| field.tag == EXTENSIONS)?.contents).next()?;
+        elements(list.contents).find_map(|extension| {
+            let mut fields = elements(extension.contents);
+            fields.next().filter(|found| found.contents == id)?;
+            Some(elements(fields.last()?.contents).next()?.contents)
         })
     }
 }
