@@ -205,14 +205,14 @@ private:
         found = leases_.find(number);
         if (found != leases_.end()) {
             lease &one = found->second;
-            const bool is_refused = code < 0 && !corering_status_is_retryable(code);
+            const bool is_upgraded = one.token != then.token || one.upgrading;
             /* An upgrade replaces the token, and restarts the lease itself. */
-            one.failed = code < 0 && !(is_refused && (one.token != then.token || one.upgrading));
+            one.failed = code < 0 && !(is_upgraded && code == CORERING_ERROR_WRONG_TOKEN);
             /* An early repeat lets the lease outlast an outage that ends in time. */
             one.due = sent + (one.failed ? std::min(one.interval(), milliseconds(250)) : one.interval());
             if (!one.failed) {
                 one.renewed = sent;
-            } else if (is_refused) {
+            } else if (!is_upgraded && !corering_status_is_retryable(code)) {
                 one.lost = code;
             }
         }

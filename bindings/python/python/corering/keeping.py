@@ -194,7 +194,7 @@ class KeepAlive:
             with self._thread.lock:
                 # An upgrade replaces the token, and restarts the lease itself.
                 if hold not in self._held or hold.token != token or hold.upgrading:
-                    return True
+                    return hold not in self._held or bool(status == lib.CORERING_ERROR_WRONG_TOKEN)
                 hold.lost = lost
                 del self._held[hold]
         return status >= 0
