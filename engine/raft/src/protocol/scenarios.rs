@@ -141,6 +141,23 @@ fn the_first_timeout_elects_a_leader_even_if_that_replica_lacks_entries() {
 }
 
 #[test]
+fn a_follower_catches_up_however_much_was_sent_while_it_was_down() {
+    for algorithm in Algorithm::ALL {
+        for (count, len) in [(3, 10), (300, 10), (600, 20_000), (50, 200_000), (9, 1 << 20), (3, 5 << 20)] {
+            let mut group = Group::elected(algorithm);
+            // The second outage starts with the limits that the first has left.
+            for _ in 0..2 {
+                group.up = &[1, 2];
+                let last = (0..count).map(|_| group.commit(data(len))).max().unwrap();
+                group.up = &[1, 3];
+                let took = group.run_until(|group| group.at(3).log().contains(last));
+                assert!(took <= timeouts().resend + timeouts().heartbeat_interval, "{algorithm}: {count} of {len}");
+            }
+        }
+    }
+}
+
+#[test]
 fn a_returning_replica_catches_up_within_one_heartbeat_interval() {
     for algorithm in Algorithm::ALL {
         for down_ms in [4_000, 4_500] {

@@ -1,6 +1,6 @@
 //! Paces the replication of raft-rs, and serves followers whose next entries are not in memory.
 //!
-//! Safety does not depend on this module: it drops replies, lowers hints and sends committed entries.
+//! Safety does not depend on this module: it drops replies, lowers hints, and sends committed entries or none.
 
 use raft::{ProgressState, StateRole};
 
@@ -8,7 +8,7 @@ use super::RaftRs;
 use crate::protocol::Message;
 use crate::protocol::algorithm::Core;
 use crate::protocol::state::{IN_FLIGHT_BYTES_MAX, IN_FLIGHT_ENTRIES_MAX, MESSAGE_BYTES_MAX};
-use crate::{LogIndex, ReplicaId};
+use crate::{LogId, LogIndex, ReplicaId};
 
 /// When to send to a follower again that makes no progress, with exponential backoff.
 #[derive(Clone, Copy)]
@@ -34,7 +34,7 @@ impl RaftRs {
     /// raft-rs sends again for each heartbeat reply, and each read index check causes one. It
     /// therefore gets only the replies of a follower that is overdue.
     pub(super) fn on_heartbeat_reply(&mut self, now: u64, from: ReplicaId, reply: Message) {
-        let Some((match_index, _)) = self.position(from) else { return };
+        let Some((match_index, sent)) = self.position(from) else { return };
         let (timeout, last) = (self.state().timeouts.resend, self.state().log.last_index());
         let resend = self.resends.entry(from).or_insert(Resend { at: now, timeout: timeout / 2 });
         if match_index == last {
@@ -44,6 +44,19 @@ impl RaftRs {
             resend.restart(now);
             self.deliver(from, reply);
             self.send_compacted(from);
+            self.probe_full_window(from, sent);
+        }
+    }
+
+    /// raft-rs frees one message of a full window for each resend, and sends nothing while more remain than a
+    /// lowered limit. The reply to an empty message shows whether they have arrived.
+    fn probe_full_window(&mut self, id: ReplicaId, sent: LogIndex) {
+        let is_stuck =
+            self.node.raft.prs().get(id.0).is_some_and(|peer| peer.ins.full() && peer.next_idx == sent.next().0);
+        let state = self.state_mut();
+        if let Some(prev) = state.log.term_at(sent).filter(|_| is_stuck).map(|term| LogId { term, index: sent }) {
+            let (term, commit_index) = (state.hard_state.term, state.commit_index);
+            state.send(id, Message::AppendEntries { term, prev, commit_index, entries: Vec::new() });
         }
     }
 
