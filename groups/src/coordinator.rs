@@ -235,8 +235,9 @@ impl Leader {
         let options = WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() };
         let read = self
             .client
-            .run(&id.decision_key(), options, move |tx| tx.has(DecisionRecord::KEYSPACE, &id.decision_key()));
-        Ok(Some(read.await?))
+            .run(&id.decision_key(), options, move |tx| tx.version(DecisionRecord::KEYSPACE, &id.decision_key()));
+        // A damaged block may hide a decision or none. Only an operator lets it count as one.
+        Ok(Some(self.client.unless_lost(read.await)?.is_none_or(|version| version.is_some())))
     }
 
     async fn load_decisions(&self) -> Result<()> {

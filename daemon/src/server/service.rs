@@ -178,7 +178,9 @@ impl Service {
             return Err(close_after(&engine, error.into()));
         }
         if engine.stats().shards.iter().any(|shard| shard.damaged_blocks > 0) {
-            tracing::warn!("a table is still damaged or missing, so the next start may fail; run `corering check`");
+            tracing::warn!(
+                "a table is damaged or missing. Unless it can be replaced now, the next start may fail; run `corering check`"
+            );
         }
         engine.close()?;
         if let Some(backups) = backups {

@@ -305,9 +305,13 @@ fn a_replica_with_a_corrupt_table_is_rebuilt_from_a_healthy_one() {
 
 /// Damages the blocks that have the word `MARKED`. The tables must not be compressed.
 fn damage_marked_blocks(dir: &Path) {
+    damage_blocks_with(dir, "MARKED");
+}
+
+fn damage_blocks_with(dir: &Path, word: &str) {
     let mut count = 0;
     for table in files_in(dir).into_iter().filter(|path| path.extension().is_some_and(|end| end == "table")) {
-        if let Some(at) = std::fs::read(&table).unwrap().windows(6).position(|window| window == b"MARKED") {
+        if let Some(at) = std::fs::read(&table).unwrap().windows(word.len()).position(|it| it == word.as_bytes()) {
             std::fs::File::options().write(true).open(&table).unwrap().write_all_at(b"X", at as u64).unwrap();
             count += 1;
         }
@@ -406,6 +410,45 @@ fn a_replica_that_has_lost_a_lock_is_rebuilt_instead_of_leading() {
     transfer_leadership(&cluster, 1);
     let info = call(&cluster, &["LOCK.INFO", "MARKED"]);
     assert_eq!(info.as_array().unwrap()[2..4], [Value::Bulk(b"holder-count".to_vec()), Value::Integer(1)]);
+}
+
+#[test]
+fn a_leader_commits_no_loss_of_what_another_voter_has() {
+    let calls = [
+        ("MQ.SEND q SENT#BODY", "MQ.RECEIVE q COUNT 5"),
+        ("MQ.PREPARE p # PREPARED#BODY CHECKAFTER 1", "MQ.CHECK p COUNT 5"),
+        ("SAGA.START s STARTED#BODY ID # STEP a", "SAGA.CLAIM s COUNT 5"),
+    ];
+    // A compressed block is verified when it is read, and still has the first word of its value.
+    let cluster = Cluster::new(&["--compression", "lz4"]);
+    transfer_leadership(&cluster, 1);
+    let mut client = Client::connect(cluster.port(1));
+    for ((write, _), number) in calls.iter().flat_map(|call| ["0", "1", "2", "3", "4"].map(|it| (call, it))) {
+        assert!(!client.cmd(&write.replace('#', number).replace("BODY", &"x".repeat(20_000))).is_error());
+    }
+    client.ok("SAVE");
+    ["SENT2", "PREPARED2", "STARTED2"].iter().for_each(|word| damage_blocks_with(&cluster.dir(1), word));
+    let first = calls.each_ref().map(|(_, take)| client.cmd(take));
+    assert!(first[0].is_error() || cluster.leader() != 1);
+    for ((_, take), mut reply) in calls.iter().zip(first) {
+        until("an intact replica leads", || {
+            if reply.is_error() {
+                reply = call(&cluster, &Vec::from_iter(take.split(' ')));
+            }
+            !reply.is_error()
+        });
+        assert_eq!(reply.as_array().map(<[Value]>::len), Some(5), "{take}");
+    }
+}
+
+#[test]
+fn the_only_voter_skips_a_lost_message() {
+    let mut cluster = Cluster::unstarted(&["--compression", "none"]);
+    cluster.start(0, &[]);
+    Client::connect(cluster.port(0)).cmd(&format!("MQ.SEND q MARKED{}", "x".repeat(20_000)));
+    cluster.invitation("start");
+    damage_marked_blocks(&cluster.dir(0));
+    until("it is a dead letter", || call(&cluster, &["MQ.RECEIVE", "q"]).as_array().is_some_and(<[Value]>::is_empty));
 }
 
 #[test]

@@ -258,7 +258,7 @@ async fn run_read_index(context: Rc<LeaderContext>) {
 }
 
 /// Promotes learners that have caught up, as long as more voters are needed. Switches to replicating
-/// edits once all members can redo them.
+/// edits once all members can redo them. Tells the shards whether another voter is intact.
 async fn run_membership(context: Rc<LeaderContext>, voting: VoterPolicy) {
     let LeaderContext { group, term, executor, monitor, .. } = &*context;
     let (mut commit_index, mut faults) = (LogIndex(u64::MAX), membership::DiskFaults::default());
@@ -283,6 +283,8 @@ async fn run_membership(context: Rc<LeaderContext>, voting: VoterPolicy) {
         if group.feature_level() >= FeatureLevel::RAFT_RS {
             context.entries.replicate_edits();
         }
+        let damaged = monitor.as_ref().map(|monitor| monitor.damaged(&status)).unwrap_or_default();
+        context.entries.note_intact_peer(super::repair::intact_peers(&status, &damaged).next().is_some());
         commit_index = status.commit_index;
         executor.sleep(MEMBERSHIP_INTERVAL).await;
     }

@@ -6,7 +6,7 @@
 //!
 //! | state | next step | after a crash or a failover |
 //! |---|---|---|
-//! | the leader is damaged | it transfers leadership to a healthy voter; without one it keeps serving | the next read finds the damage again |
+//! | the leader is damaged | it transfers leadership to a healthy voter; without one it keeps serving, and commits a loss only if all voters are damaged | the next read finds the damage again |
 //! | a voter is damaged | the leader demotes it | the next leader has the same reports |
 //! | a learner is damaged | the leader allows the rebuild | if it restarts first, it still has its data, and is promoted again |
 //! | it is being rebuilt | it joins under a new id, and is promoted (`membership.rs`) | `snapshot.rs` |
@@ -33,10 +33,15 @@ pub fn is_current(status: &RaftStatus, id: ReplicaId, index: LogIndex) -> bool {
         && status.since_last_contact.iter().any(|(replica, silent)| *replica == id && *silent < SILENT_MAX)
 }
 
+/// The other voters that have reported no damage, including those that are down.
+pub(super) fn intact_peers(status: &RaftStatus, damaged: &[ReplicaId]) -> impl Iterator<Item = ReplicaId> {
+    let voters = status.members.iter().filter(|member| member.is_voter).map(|member| member.id);
+    voters.filter(|id| *id != status.id && !damaged.contains(id))
+}
+
 /// A healthy voter that has the log up to `recent`.
 pub fn transfer_target(status: &RaftStatus, damaged: &[ReplicaId], recent: LogIndex) -> Option<ReplicaId> {
-    let voters = status.members.iter().filter(|member| member.is_voter).map(|member| member.id);
-    voters.into_iter().find(|id| *id != status.id && !damaged.contains(id) && is_current(status, *id, recent))
+    intact_peers(status, damaged).find(|id| is_current(status, *id, recent))
 }
 
 /// Whether a quorum of followers has the log up to `recent`.

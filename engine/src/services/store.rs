@@ -53,6 +53,8 @@ pub(super) struct Store<'s, 'e, H> {
     view: &'s dyn View,
     writes: WriteSet,
     must_write_header: bool,
+    /// A damaged record then fails the call, so that its loss is not replicated.
+    has_intact_peer: bool,
 }
 
 /// An entry of the time index.
@@ -85,7 +87,7 @@ impl Namespace {
         f: impl Fn(&Store<'_, '_, H>) -> Result<T> + Send + Sync + 'static,
     ) -> Call<T> {
         let namespace = self.clone();
-        Call::new(self.header_key(), 0, move |tx| namespace.read(tx, &f))
+        Call::new(self.header_key(), 0, move |tx| namespace.read_as(tx, tx.has_intact_peer(), &f))
     }
 
     pub fn update<H: Header, T>(
@@ -107,16 +109,25 @@ impl Namespace {
         tx.check_writable(Keyspace::DEFAULT)?;
         tx.raise_format_for(SERVICE_DATA)?;
         tx.edit_and_write(SERVICE_DATA, &self.index_key, TREES, |index, tx, writes| {
-            let mut store = Store::open(self, tx, index, writes)?;
+            let mut store = Store { has_intact_peer: tx.has_intact_peer(), ..Store::open(self, tx, index, writes)? };
             Ok((f(&mut store, tx)?, store.into_writes()))
         })
     }
 
     pub fn read<H: Header, T>(&self, view: &dyn View, f: impl FnOnce(&Store<'_, '_, H>) -> Result<T>) -> Result<T> {
+        self.read_as(view, false, f)
+    }
+
+    fn read_as<H: Header, T>(
+        &self,
+        view: &dyn View,
+        has_intact_peer: bool,
+        f: impl FnOnce(&Store<'_, '_, H>) -> Result<T>,
+    ) -> Result<T> {
         let value = view.value(SERVICE_DATA, &self.index_key)?.map(|value| value.bytes);
         let pages = PagesOf::new(view, SERVICE_DATA, &self.index_key, value.unwrap_or_default());
         let index = value.map_or_else(|| Ok(Collection::empty(&pages)), |value| Collection::open(value, &pages))?;
-        f(&Store::open(self, view, &mut Edit::of(&index), WriteSet::new(0))?)
+        f(&Store { has_intact_peer, ..Store::open(self, view, &mut Edit::of(&index), WriteSet::new(0))? })
     }
 
     /// Deletes the store, even if it is damaged. Returns whether it existed. Needs all shards.
@@ -147,7 +158,18 @@ impl<'s, 'e, H: Header> Store<'s, 'e, H> {
         let wall_ms = view.now_ms();
         let now_ms = timeline.latest_ms.max(wall_ms + timeline.offset_ms);
         let must_write_header = now_ms != wall_ms + timeline.offset_ms;
-        Ok(Store { namespace, header, index, now_ms, wall_ms, stored, view, writes, must_write_header })
+        Ok(Store {
+            namespace,
+            header,
+            index,
+            now_ms,
+            wall_ms,
+            stored,
+            view,
+            writes,
+            must_write_header,
+            has_intact_peer: false,
+        })
     }
 
     fn into_writes(mut self) -> WriteSet {
@@ -183,15 +205,15 @@ impl<'s, 'e, H: Header> Store<'s, 'e, H> {
         self.encoded(table, id)?.map(|bytes| self.namespace.decode(bytes)).transpose()
     }
 
-    /// Reads a record or its first fields. A corrupt record counts as missing, so that it does not
-    /// block all that are scheduled after it.
+    /// Reads a record or its first fields. A corrupt record that no other voter has counts as
+    /// missing, so that it does not block all that are scheduled after it.
     pub fn get_intact<R: Record>(&self, table: u8, id: &[u8]) -> Result<Option<R>> {
         Ok(self.intact_bytes(table, id)?.and_then(|mut bytes| R::read(&mut bytes)))
     }
 
     pub fn intact_bytes(&self, table: u8, id: &[u8]) -> Result<Option<&[u8]>> {
         match self.encoded(table, id) {
-            Err(Error::Corrupt { .. }) => Ok(None),
+            Err(Error::Corrupt { .. }) if !self.has_intact_peer => Ok(None),
             found => found,
         }
     }

@@ -50,6 +50,8 @@ pub struct ShardTasks {
     pub(super) loads: RefCell<BTreeMap<u64, ShardLoad>>,
     /// The number of jobs from the shard's job queue that have started and not finished.
     pub(super) running_jobs: Cell<usize>,
+    /// A close waits for the compactor, which clears this when it is idle or fails.
+    pub(super) awaits_replacements: Cell<bool>,
 }
 
 /// The reservation of commit timestamps. Memtable flushes keep it ahead of the timestamps that were

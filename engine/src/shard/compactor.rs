@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_base::error::Result;
+use corering_base::error::{Error, Result};
 use corering_lsm::compaction::CompactionLimits;
 use corering_lsm::garbage_estimate::{GarbageEstimate, estimate_garbage};
 use corering_runtime::off_core;
@@ -75,7 +75,9 @@ async fn compact_in_turn(tasks: &ShardTasks) {
         // Scan overhead counts towards this compaction, whatever triggered it.
         handle.scan_cost.set_compaction_bytes(tasks.table_manager.pending_compaction_bytes(limits_now));
         let urgency = || match handle.with_core(|core| core.compaction_waiters()) {
-            0 if !tasks.table_manager.is_disk_full() => tasks.table_manager.pace(handle.scan_cost.urgency(URGENT)),
+            0 if !tasks.table_manager.is_disk_full() && !tasks.awaits_replacements.get() => {
+                tasks.table_manager.pace(handle.scan_cost.urgency(URGENT))
+            }
             _ => Pace::Urgency(URGENT),
         };
         let throttle = |_| pace.pause_for(tasks.clock.monotonic_ns(), urgency);
@@ -85,6 +87,9 @@ async fn compact_in_turn(tasks: &ShardTasks) {
             Ok(Some(tables)) if has_parts => core.on_part_compacted(Arc::clone(tables)),
             _ => core.on_compaction_finished(&compacted, waiters),
         });
+        if !matches!(compacted, Ok(Some(_))) {
+            tasks.awaits_replacements.set(false);
+        }
         match compacted {
             Ok(Some(_)) => {
                 failures = 0;
@@ -160,6 +165,26 @@ impl ShardTasks {
         } else {
             hidden > bytes / 2 && hidden >= GARBAGE_BYTES_MIN
         }
+    }
+
+    /// Before a close: waits until the tables that would fail the next open are replaced. Fails if one cannot be.
+    pub(super) async fn await_replacements(&self) -> Result<()> {
+        let due =
+            || Some(self.table_manager.tables().tables().find(|table| table.needs_replacement())?.path().to_owned());
+        // A replica is rebuilt from its peer instead.
+        if due().is_none() || self.handle.with_core(|core| core.is_read_only() || core.has_intact_peer) {
+            return Ok(());
+        }
+        tracing::warn!(shard = self.handle.view.id.0, "replacing a damaged SSTable before closing");
+        self.awaits_replacements.set(true);
+        self.handle.compaction.set();
+        while let Some(path) = due() {
+            if !self.awaits_replacements.get() {
+                return Err(Error::corrupt(path, 0, "it could not be replaced, so the next open may fail"));
+            }
+            self.executor.sleep(Duration::from_millis(10)).await;
+        }
+        Ok(())
     }
 
     /// Waits for obsolete tables to be removed, if the next part needs their space.

@@ -157,6 +157,11 @@ impl Proposer {
         self.shards().for_each(|(_, shard)| shard.with_core(|core| core.logs_edits = true));
     }
 
+    /// Without an intact voter to take over, operations treat the keys of a damaged block as lost.
+    pub(crate) fn note_intact_peer(&self, exists: bool) {
+        self.shards().for_each(|(_, shard)| shard.with_core(|core| core.has_intact_peer = exists));
+    }
+
     /// The shards that are still running, with their indexes.
     fn shards(&self) -> impl Iterator<Item = (usize, Arc<ShardHandle>)> {
         let shards = self.attached.get().into_iter().flat_map(|served| &served.shards).enumerate();

@@ -82,7 +82,7 @@ pub async fn serve(handle: Arc<ShardHandle>, tasks: Rc<ShardTasks>, spawns: Arc<
     executor.spawn(TaskClass::Foreground, Box::pin(or(start_tasks, start_jobs(Rc::clone(&tasks)))));
     handle.close.wait().await;
     tasks.close_loads().await;
-    let result = shut_down(&handle).await;
+    let result = shut_down(&handle).await.and(tasks.await_replacements().await);
     if result.is_ok() && !handle.with_core(|core| core.is_read_only()) {
         tasks.shrink_log().await;
     }
@@ -220,6 +220,7 @@ impl OfflineShard {
             retired: Default::default(),
             shrink_waiters: Default::default(),
             loads: Default::default(),
+            awaits_replacements: Default::default(),
             running_jobs: Default::default(),
         });
         Ok((handle, tasks))

@@ -120,6 +120,8 @@ pub struct TxContext<'a> {
     pub logs_edits: bool,
     /// The database is the leader of a Raft group.
     pub is_replicated: bool,
+    /// Another voter may have what a damaged block has taken here.
+    pub has_intact_peer: bool,
 }
 
 /// The last write of a key in an operation.
@@ -287,7 +289,7 @@ impl<'a> Tx<'a> {
     }
 
     /// Whether the key exists. A key in a corrupt block counts as existing, so that it can be
-    /// deleted.
+    /// deleted. Any other decision needs [`Tx::version`].
     pub fn has(&self, keyspace: Keyspace, key: &[u8]) -> Result<bool> {
         match self.version(keyspace, key) {
             Err(Error::Corrupt { .. }) => Ok(true),
@@ -314,6 +316,10 @@ impl<'a> Tx<'a> {
     /// Like [`Tx::scan_stored`], but fails at a damaged block whatever the options say.
     pub fn scan_intact(&self, range: impl Into<Range>, f: impl FnMut(&[u8], ValueRef<'_>) -> bool) -> Result<()> {
         self.scan_past_damage(range.into(), false, f)
+    }
+
+    pub(crate) fn has_intact_peer(&self) -> bool {
+        self.context.has_intact_peer
     }
 
     pub(crate) fn skips_damage(&self) -> bool {

@@ -49,7 +49,7 @@ fn damage_that_only_a_backup_has_found_is_reported() {
 
 #[test]
 fn a_table_that_no_longer_opens_is_replaced_if_the_server_can_still_read_it() {
-    for fault in ["footer", "filter", "removed", "removed after a backup", "truncated"] {
+    for fault in ["footer", "filter", "removed", "removed after a backup", "directory removed", "truncated"] {
         let home = TestDir::new();
         let mut server = home.serve("data", &["--metrics", "127.0.0.1:0"]);
         fill(&mut server.client());
@@ -61,6 +61,7 @@ fn a_table_that_no_longer_opens_is_replaced_if_the_server_can_still_read_it() {
         match fault {
             "footer" => flip_bit(&table, (bytes.len() - FOOTER_LEN + 40) as u64),
             "filter" => flip_bit(&table, filter_end as u64),
+            "directory removed" => std::fs::remove_dir_all(table.parent().unwrap()).unwrap(),
             "truncated" => std::fs::File::options().write(true).open(&table).unwrap().set_len(4096).unwrap(),
             _ => {
                 if fault != "removed" {
@@ -78,9 +79,16 @@ fn a_table_that_no_longer_opens_is_replaced_if_the_server_can_still_read_it() {
             continue;
         }
         expect_success(&back_up());
-        assert!(server.log_text().contains("an SSTable in use is damaged or missing"), "{fault}");
-        until("a compaction replaces the table", || damaged() == 0.0);
+        if fault == "directory removed" {
+            assert_eq!(server.stop().code(), Some(2));
+            continue;
+        }
+        // Otherwise the stop waits for it.
+        if fault == "filter" {
+            until("a compaction replaces the table", || damaged() == 0.0);
+        }
         assert!(server.stop().success());
+        assert!(server.log_text().contains("an SSTable in use is damaged or missing"), "{fault}");
         expect_success(&home.run("restore", &["image", "restored"], &[]));
         for dir in ["data", "restored"] {
             assert_eq!(failing_keys(&mut home.serve(dir, &[]).client()).len(), 0, "{fault}, {dir}");
@@ -183,6 +191,7 @@ fn a_flush_deletes_the_keys_of_a_damaged_block_too() {
         let server = home.serve("data", &["--skip-damaged-blocks", skips]);
         let mut client = server.client();
         let lost = failing_keys(&mut client).pop_first().unwrap();
+        assert!(client.cmd(&format!("MSETNX k{lost} value")).is_error());
         commands.iter().for_each(|command| assert!(!client.cmd(command).is_error(), "{command}"));
         assert_eq!(client.cmd(&format!("GET k{lost}")), Value::Null);
         assert_eq!(client.cmd("DBSIZE"), Value::Integer(0));

@@ -119,7 +119,7 @@ pub fn del<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     Work::atomic(keys, 0, move |tx| {
         let mut notifications = Vec::new();
         for key in &owned_keys {
-            if tx.has(keyspace, key)? {
+            if tx.version(keyspace, key)?.is_some() {
                 tx.delete(keyspace, key)?;
                 notifications.push(Notification::single_event(keyspace, key, KeyEvent::Del));
             } else {

@@ -110,6 +110,8 @@ impl SagaStore<'_, '_> {
             let mut run = match self.run(&id) {
                 Ok(Some(run)) => run,
                 Ok(None) | Err(Error::Corrupt { .. }) => {
+                    // Fails if another voter may have it.
+                    self.intact_bytes(RUNS, &id)?;
                     self.schedule(PARKED, 0, &id, &[])?;
                     continue;
                 }

@@ -198,6 +198,8 @@ pub struct ShardCore {
     skips_damage: bool,
     keeps_history: bool,
     pub(super) logs_edits: bool,
+    /// See [`TxContext::has_intact_peer`].
+    pub(super) has_intact_peer: bool,
     pub(super) memtable_bytes: u64,
     pub(super) timestamps: Arc<Timestamps>,
     pub(super) ring: Arc<Ring>,
@@ -245,7 +247,7 @@ impl ShardCore {
         let CoreParts {
             timestamps, ring, clock, locks, ephemerals, root, read_only, skips_damage, keeps_history, ..
         } = parts;
-        let logs_edits = !log.is_replicated();
+        let (logs_edits, has_intact_peer) = (!log.is_replicated(), log.is_replicated());
         let memory_from = sealed.back().map_or(log.marks().applied(), |last| last.end);
         let range_tombstones = view.latest().0.range_tombstones.clone();
         // A follower's readers may have asked for sorted memtables.
@@ -294,6 +296,7 @@ impl ShardCore {
             skips_damage,
             keeps_history,
             logs_edits,
+            has_intact_peer,
             memtable_bytes,
             timestamps,
             ring,
@@ -340,6 +343,7 @@ impl ShardCore {
             keeps_history: self.keeps_history,
             logs_edits: self.logs_edits,
             is_replicated: self.log.is_replicated(),
+            has_intact_peer: self.has_intact_peer,
         }
     }
 
