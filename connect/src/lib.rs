@@ -18,6 +18,8 @@
 #![deny(unsafe_code)]
 
 mod client;
+#[doc(hidden)]
+pub mod der;
 mod error;
 #[doc(hidden)]
 pub mod groups;

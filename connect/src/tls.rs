@@ -7,13 +7,19 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WantsClientCert, WebPkiServerVerifier};
+use rustls::client::{
+    WantsClientCert, WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
 
-use crate::ConnectOptions;
+use crate::{ConnectOptions, der};
 
 /// Where Linux distributions keep the system's CA bundle.
 const SYSTEM_BUNDLES: [&str; 3] =
@@ -24,7 +30,11 @@ struct Verifier {
     /// Certificates accepted as they are. The standard verifier rejects a certificate that is its
     /// own CA, as `openssl req -x509` creates.
     pinned: Vec<CertificateDer<'static>>,
-    standard: Arc<WebPkiServerVerifier>,
+    /// The trusted certificates that are no CAs. Each vouches only for itself.
+    leaves: Vec<CertificateDer<'static>>,
+    /// `None` if no trusted certificate is a CA.
+    standard: Option<Arc<WebPkiServerVerifier>>,
+    algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ServerCertVerifier for Verifier {
@@ -39,7 +49,15 @@ impl ServerCertVerifier for Verifier {
         if self.pinned.iter().any(|pinned| pinned == presented) {
             return Ok(ServerCertVerified::assertion());
         }
-        self.standard.verify_server_cert(presented, intermediates, name, ocsp, now)
+        if let Some(leaf) = self.leaves.iter().find(|leaf| *leaf == presented) {
+            let (parsed, mut itself) = (ParsedCertificate::try_from(presented)?, RootCertStore::empty());
+            itself.add(leaf.clone())?;
+            if verify_server_cert_signed_by_trust_anchor(&parsed, &itself, &[], now, self.algorithms.all).is_ok() {
+                return verify_server_name(&parsed, name).map(|()| ServerCertVerified::assertion());
+            }
+        }
+        let standard = self.standard.as_ref().ok_or(CertificateError::UnknownIssuer)?;
+        standard.verify_server_cert(presented, intermediates, name, ocsp, now)
     }
 
     fn verify_tls12_signature(
@@ -48,7 +66,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.standard.verify_tls12_signature(message, certificate, signature)
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -57,11 +75,11 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.standard.verify_tls13_signature(message, certificate, signature)
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.standard.supported_verify_schemes()
+        self.algorithms.supported_schemes()
     }
 }
 
@@ -83,13 +101,15 @@ pub fn trusting(
     given: Option<Vec<CertificateDer<'static>>>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(
-        given.clone().or_else(system_certificates).ok_or("none is given, and no system CA bundle was found")?,
-    );
+    let trusted =
+        given.clone().or_else(system_certificates).ok_or("none is given, and no system CA bundle was found")?;
+    let (issuers, leaves): (Vec<_>, Vec<_>) = trusted.into_iter().partition(|it| der::may_issue(it));
+    roots.add_parsable_certificates(issuers);
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let standard = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build();
-    let verifier =
-        Verifier { pinned: given.unwrap_or_default(), standard: standard.map_err(|error| error.to_string())? };
+    let standard = if leaves.is_empty() { Some(standard.map_err(|error| error.to_string())?) } else { standard.ok() };
+    let algorithms = provider.signature_verification_algorithms;
+    let verifier = Verifier { pinned: given.unwrap_or_default(), leaves, standard, algorithms };
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     Ok(builder.map_err(|error| error.to_string())?.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
 }

@@ -9,9 +9,9 @@ use std::cell::RefCell;
 use std::io;
 use std::sync::Arc;
 
+use corering_connect::der::{Certificate, common_name};
 use corering_engine::runtime::net::{DetachedStream, Net, Stream};
 use corering_tls::Tls;
-use corering_tls::der::{Certificate, common_name};
 use rustls::ServerConnection;
 
 /// The content type of a TLS handshake record.

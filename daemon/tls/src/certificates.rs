@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use corering_connect::der::{Certificate, may_issue};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer, UnixTime};
@@ -17,8 +18,6 @@ use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, InconsistentKeys, RootCertStore, SignatureScheme,
 };
 use webpki::{Error as Judgement, RawPublicKeyEntity, anchor_from_trusted_cert};
-
-use super::der::Certificate;
 
 const BAD_ENCODING: Error = Error::InvalidCertificate(CertificateError::BadEncoding);
 const UNKNOWN_ISSUER: Error = Error::InvalidCertificate(CertificateError::UnknownIssuer);
@@ -79,7 +78,7 @@ impl ClientVerifier {
             built.map_err(|error| error.to_string())
         };
         let standard = trusting(authorities.iter().collect())?;
-        let issuers = authorities.iter().filter(|listed| parse(listed).is_ok_and(|listed| listed.is_authority()));
+        let issuers = authorities.iter().filter(|listed| may_issue(listed));
         let (of_issuers, algorithms) = (trusting(issuers.collect()).ok(), provider.signature_verification_algorithms);
         Ok(Arc::new(ClientVerifier { standard, of_issuers, authorities, algorithms }))
     }

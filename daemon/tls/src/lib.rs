@@ -3,14 +3,13 @@
 #![deny(unsafe_code)]
 
 pub mod certificates;
-pub mod der;
 
 use std::path::Path;
 use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::SingleCertAndKey;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ServerConfig, SupportedCipherSuite};
@@ -18,12 +17,23 @@ use rustls::{ServerConfig, SupportedCipherSuite};
 use crate::certificates::ClientVerifier;
 pub use crate::certificates::with_key as certified_key;
 use corering_acl::redact::redacted_path;
+use corering_connect::der::Certificate;
 use corering_exec::config::{Settings, TlsMode, TlsVersion};
 
 #[derive(Clone)]
 pub struct Tls {
     config: Arc<ServerConfig>,
     required: bool,
+    /// The end of the server's certificate, in seconds since 1970.
+    not_after: i64,
+}
+
+fn is_past(seconds: i64) -> bool {
+    i64::try_from(UnixTime::now().as_secs()).is_ok_and(|now| now > seconds)
+}
+
+fn not_after(certificate: &CertificateDer<'_>) -> i64 {
+    Certificate::parse(certificate).map_or(i64::MAX, |certificate| certificate.not_after)
 }
 
 /// TLS 1.2 cannot change its keys, so a connection with AES-GCM ends after 2^24 records. ChaCha20 has no
@@ -64,21 +74,35 @@ impl Tls {
             None => builder.with_no_client_auth(),
             Some(path) => {
                 let failed = |error: String| format!("tls-ca-cert-file {}: {error}", path.display());
-                let verifier = ClientVerifier::new(certificates("tls-ca-cert-file", path)?, Arc::clone(&provider));
+                let listed = certificates("tls-ca-cert-file", path)?;
+                if listed.iter().map(not_after).any(is_past) {
+                    tracing::warn!(
+                        "tls-ca-cert-file has an expired certificate; a CA is trusted for as long as it is listed"
+                    );
+                }
+                let verifier = ClientVerifier::new(listed, Arc::clone(&provider));
                 builder.with_client_cert_verifier(verifier.map_err(failed)?)
             }
         };
         let chain = certificates("tls-cert-file", &cert_file)?;
+        let not_after = not_after(&chain[0]);
+        if is_past(not_after) {
+            tracing::warn!("the certificate in tls-cert-file has expired, so most clients will refuse it");
+        }
         let certified = certified_key(chain, key, &provider).map_err(|error| {
             format!("tls-cert-file {} and tls-key-file {}: {error}", cert_file.display(), key_file.display())
         })?;
         let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
         config.ignore_client_order = true;
-        Ok(Some(Tls { config: Arc::new(config), required: settings.tls == TlsMode::Yes }))
+        Ok(Some(Tls { config: Arc::new(config), required: settings.tls == TlsMode::Yes, not_after }))
     }
 
     pub fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.config)
+    }
+
+    pub fn has_expired(&self) -> bool {
+        is_past(self.not_after)
     }
 
     pub fn is_required(&self) -> bool {

@@ -1,6 +1,6 @@
-//! Fuzzes the DER parser (`corering_tls::der`) for the certificates that clients present.
+//! Fuzzes the DER parser (`corering_connect::der`) for the certificates that clients present.
 
-use corering_tls::der::{Certificate, common_name};
+use corering_connect::der::{Certificate, common_name};
 
 use crate::memory;
 

@@ -1,7 +1,6 @@
 //! A minimal DER parser for X.509 certificates (RFC 5280, section 4.1) of any version.
 //!
-//! Guards: never reads out of bounds, whatever the input. It verifies nothing: `certificates.rs`
-//! does that.
+//! Guards: never reads out of bounds, whatever the input. It verifies nothing.
 //! The x509-cert crate cannot replace this: it rejects dates before 1970, which OpenSSL accepts.
 
 use jiff::civil::{Date, date};
@@ -137,6 +136,11 @@ impl Certificate<'_> {
     }
 }
 
+/// Whether a trusted certificate vouches for others. The standard verifier judges those that do not parse here.
+pub fn may_issue(trusted: &[u8]) -> bool {
+    Certificate::parse(trusted).is_none_or(|certificate| certificate.is_authority())
+}
+
 /// The common name (2.5.4.3) of a subject, which is a sequence of sets of attributes. Returns
 /// `None` if there are several, because that is ambiguous.
 pub fn common_name(mut subject: &[u8]) -> Option<&[u8]> {
@@ -184,7 +188,7 @@ mod tests {
     use rustls::pki_types::pem::PemObject;
 
     fn read_pem(name: &str) -> CertificateDer<'static> {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/certificates").join(name);
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../daemon/tests/certificates").join(name);
         CertificateDer::from_pem_file(path).unwrap()
     }
 
