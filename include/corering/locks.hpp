@@ -104,9 +104,13 @@ public:
             found->second.upgrading = false;
             found->second.token = token;
             found->second.lost = lost;
+            changed_.notify_all();
         }
     }
     status lost(std::uint64_t number) const {
+        if (is_inherited()) {
+            return CORERING_ERROR_FORKED;
+        }
         const std::lock_guard<std::mutex> held(mutex_);
         status overdue = CORERING_OK;
         for (const std::uint64_t which : {number, of_session}) {
@@ -248,7 +252,7 @@ public:
          std::shared_ptr<detail::roster> roster = nullptr)
         : db_(db), session_(session), name_(std::make_shared<const std::string>(name)), grant_(grant), options_(options),
           renewals_(std::move(roster)) {
-        if (renewals_ && options_.ttl.count() > 0) {
+        if (options_.ttl.count() > 0 && is_renewed()) {
             number_ = renewals_->hold(name, grant.token, options_.ttl);
         }
     }
@@ -326,11 +330,11 @@ public:
         options.wait = wait;
         const auto raw = options.raw();
         corering_grant upgraded{};
-        if (renewals_) {
+        if (is_renewed()) {
             renewals_->upgrading(number_);
         }
         status code = corering_lock_acquire(db_, &session_, name_->data(), name_->size(), &raw, &upgraded);
-        if (renewals_) {
+        if (is_renewed()) {
             const bool share_lost = code >= 0 && upgraded.count < 2;
             renewals_->upgraded(number_, code >= 0 ? upgraded.token : grant_.token,
                               share_lost ? status(CORERING_ERROR_NOT_HELD) : status(CORERING_OK));
@@ -357,6 +361,8 @@ public:
 private:
     friend class completion_queue;
 
+    bool is_renewed() const noexcept { return renewals_ && !renewals_->is_inherited(); }
+
     void release_quietly() noexcept {
         if (db_ != nullptr && process_ == detail::process_id()) {
             stop_renewal();
@@ -367,7 +373,7 @@ private:
     }
 
     void stop_renewal() noexcept {
-        if (renewals_ && !renewals_->is_inherited()) {
+        if (is_renewed()) {
             renewals_->stop_renewal(number_);
         }
     }

@@ -611,3 +611,37 @@ def test_closing_passes_no_held_lock_to_a_waiter(tmp_path: Path) -> None:
         until(lambda: db.stats().lock_waiters == len(waits))
         db.close()
     assert [type(wait.exception()) for wait in waits] == [corering.ClosedError] * len(waits)
+
+
+@pytest.mark.parametrize("how", ["nested", "upgraded", "downgraded", "task"])
+def test_a_shared_hold_follows_an_upgrade_through_another_object(db: corering.Database, how: str) -> None:
+    async def in_task() -> None:
+        async with corering.aio.AsyncDatabase(db).lock("a", session=session):
+            pass
+
+    with db.session() as session:
+        with session.lock("a", mode="exclusive" if how == "downgraded" else "shared") as outer:
+            before = outer.token
+            if how == "downgraded":
+                outer.downgrade()
+            if how == "task":
+                asyncio.run(in_task())
+            else:
+                with session.lock("a", mode="shared" if how == "upgraded" else "exclusive") as inner:
+                    if how == "upgraded":
+                        inner.upgrade()
+            assert outer.token > before
+            db.put(b"key", b"value", guard=outer)
+        assert db.lock_info("a") == []
+
+
+def test_an_expired_shared_hold_gets_no_later_token(db: corering.Database) -> None:
+    with db.session() as session:
+        expired = session.lock("a", mode="shared", lease=0.05)
+        expired.acquire()
+        with db.lock("a"):
+            pass
+        with session.lock("a"), session.lock("a") as later:
+            assert expired.token < later.token
+            with pytest.raises(corering.NotHeldError):
+                expired.upgrade()

@@ -635,17 +635,13 @@ class AsyncDatabase(Completions):
 
     async def upgrade(self, lock: Lock, timeout: Optional[Span] = None) -> None:
         """Like `Lock.upgrade`, while other tasks run. A cancelled wait leaves the lock shared."""
-        hold = lock._held()
+        hold = lock._upgradable()
 
         async def undo(token: int) -> None:
             await self._clean_up(lambda: lock._undo_upgrade(hold, token))
 
-        hold.upgrading = True
-        try:
-            done = await self._wait_for_grant(hold.session, lock.name, lock._upgrade_options(timeout), undo)
-            hold.token = done.version
-        finally:
-            hold.upgrading = False
+        done = await self._wait_for_grant(hold.session, lock.name, lock._upgrade_options(timeout), undo)
+        hold.token = done.version
         finishing = self._threads.run(lambda: lock._finish_upgrade(hold, done.integer))
 
         async def downgrade() -> None:
@@ -674,19 +670,25 @@ class AsyncDatabase(Completions):
         async def cancel() -> None:
             await self._cancel(at)
             if (late := await outcome).error is None:
+                upgrade.granted(late.version, late.integer)
                 await undo(late.version)
 
-        at, outcome = await self._begin(lambda at: int(lib.corering_queue_acquire(self._queue, session._key, name, len(name), options, at)))
-        self._cancellable.add(at)
-        try:
-            done = await asyncio.shield(outcome)
-        except asyncio.CancelledError:
-            await asyncio.shield(cancel())
-            raise
-        finally:
-            self._cancellable.discard(at)
-        if done.error is not None:
-            raise closed_error() if self._closing else done.error
+        def send(at: int) -> int:
+            return int(lib.corering_queue_acquire(self._queue, session._key, name, len(name), options, at))
+
+        with session._upgrade_of(name) as upgrade:
+            at, outcome = await self._begin(send)
+            self._cancellable.add(at)
+            try:
+                done = await asyncio.shield(outcome)
+            except asyncio.CancelledError:
+                await asyncio.shield(cancel())
+                raise
+            finally:
+                self._cancellable.discard(at)
+            if done.error is not None:
+                raise closed_error() if self._closing else done.error
+            upgrade.granted(done.version, done.integer)
         if self._db._home.is_closing:
             await undo(done.version)
             raise closed_error()

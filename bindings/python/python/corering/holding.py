@@ -15,14 +15,41 @@ if TYPE_CHECKING:
 class Hold:
     """One session's hold on a lock, through one `Lock` object."""
 
-    __slots__ = ("__weakref__", "count", "lost", "name", "session", "token", "upgrading")
+    __slots__ = ("__weakref__", "count", "is_superseded", "lost", "name", "session", "token", "upgrading")
 
     def __init__(self, session: Session, name: bytes) -> None:
         self.session, self.name = session, name
         self.token = 0
         self.count = 0
         self.upgrading = False
+        #: It was lost, and the session has acquired the lock again.
+        self.is_superseded = False
         self.lost: Optional[Error] = None
+
+
+class Upgrade:
+    """Surrounds a request that may replace the token of a session's shared holds on one lock."""
+
+    def __init__(self, holds: list[Hold]) -> None:
+        self.holds = holds
+
+    def __enter__(self) -> Upgrade:
+        for hold in self.holds:
+            hold.upgrading = True
+        return self
+
+    def granted(self, token: int, count: int) -> None:
+        """With a count of one, they were lost before."""
+        for hold in self.holds:
+            if count > 1:
+                hold.token = max(hold.token, token)
+            elif token > hold.token:
+                hold.is_superseded = True
+                hold.session._forget_share(hold)
+
+    def __exit__(self, *_: object) -> None:
+        for hold in self.holds:
+            hold.upgrading = False
 
 
 class Parties:

@@ -20,10 +20,11 @@ from .errors import (
     LockTimeoutError,
     NoSessionError,
     NotHeldError,
+    WrongTokenError,
     check,
     error,
 )
-from .holding import Hold, Parties
+from .holding import Hold, Parties, Upgrade
 from .home import Home
 from .keeping import KeepAlive
 from .looking import LockEntry as LockEntry
@@ -85,6 +86,8 @@ class Session:
         self._closed = False
         #: Losses that were fetched, but not returned because a signal handler raised.
         self._undelivered_losses: list[Loss] = []
+        #: The holds that are or were shared, by name.
+        self._shares: dict[bytes, list[weakref.ref[Hold]]] = {}
         # Bookkeeping of the session pool, `Parties`.
         self.uses, self.thread_bound, self.permits = 0, False, set[bytes]()
         if keep_alive:
@@ -152,10 +155,33 @@ class Session:
                 self._undelivered_losses.append(loss or Loss(bytes(ffi.buffer(raw.name, raw.name_len)), int(raw.token)))
             raise
 
+    def _note_share(self, hold: Hold) -> None:
+        with self._home.keep_alive_thread.lock:
+            self._forget_share(hold)
+            self._shares.setdefault(hold.name, []).append(weakref.ref(hold))
+
+    def _forget_share(self, hold: Hold) -> None:
+        with self._home.keep_alive_thread.lock:
+            if others := [it for it in self._shares.pop(hold.name, ()) if it() not in (hold, None)]:
+                self._shares[hold.name] = others
+
+    def _upgrade_of(self, name: bytes) -> Upgrade:
+        with self._home.keep_alive_thread.lock:
+            return Upgrade([hold for it in self._shares.get(name, ()) if (hold := it())])
+
     def _request_grant(self, name: bytes, options: Any, grant: Any) -> None:
         """Acquires a lock. `grant` has a token if it was granted, even if a signal handler raised
         afterwards.
         """
+        if name not in self._shares:
+            return self._await_grant(name, options, grant)
+        with self._upgrade_of(name) as upgrade:
+            try:
+                return self._await_grant(name, options, grant)
+            finally:
+                upgrade.granted(int(grant.token), grant.count)
+
+    def _await_grant(self, name: bytes, options: Any, grant: Any) -> None:
         try:
             if options.wait_ms == 0 or not self._home.must_poll():
                 check(lib.corering_lock_acquire(self._db, self._key, name, len(name), options, grant))
@@ -378,8 +404,10 @@ class Lock:
             if hold is None:
                 hold = Hold(session, self.name)
                 self._holds.append(hold)
-            hold.token, hold.lost = token, None
+            hold.token, hold.lost, hold.is_superseded = token, None, False
             hold.count += 1
+        if self._options.mode == lib.CORERING_LOCK_SHARED:
+            session._note_share(hold)
         if self.ttl:
             session._keep_alive.hold(hold, self.ttl)
 
@@ -391,6 +419,8 @@ class Lock:
         if hold.count > 0:
             return False
         self._holds.remove(hold)
+        if self.name in hold.session._shares:
+            hold.session._forget_share(hold)
         hold.session._keep_alive.untrack(hold)
         return True
 
@@ -498,6 +528,7 @@ class Lock:
         check(
             lib.corering_lock_downgrade(session._db, session._key, name, len(name), hold.token, self._options, ffi.NULL)
         )
+        session._note_share(hold)
 
     def upgrade(self, timeout: Optional[Span] = None) -> None:
         """Upgrades from shared to exclusive, which gives the lock a new token.
@@ -507,9 +538,8 @@ class Lock:
         """
         if self._loop_thread is threading.current_thread():
             warn("Lock.upgrade blocks the event loop, and so the other holders; use `await db.upgrade(lock)`")
-        hold = self._held()
+        hold = self._upgradable()
         grant = ffi.new("corering_grant *")
-        hold.upgrading = True
         try:
             hold.session._request_grant(self.name, self._upgrade_options(timeout), grant)
             hold.token = int(grant.token)
@@ -518,9 +548,14 @@ class Lock:
                 # A signal handler raised after the grant.
                 self._undo_upgrade(hold, int(grant.token))
             raise
-        finally:
-            hold.upgrading = False
         self._finish_upgrade(hold, grant.count)
+
+    def _upgradable(self) -> Hold:
+        """The hold, unless the session has a later one, which the engine would upgrade in its place."""
+        hold = self._held()
+        if hold.is_superseded or any(other.token > hold.token for other in hold.session._upgrade_of(self.name).holds):
+            raise error(lib.CORERING_ERROR_NOT_HELD, _SHARE_LOST)
+        return hold
 
     def _upgrade_options(self, timeout: Optional[Span]) -> Any:
         options = self._options_with_wait(self.wait_ms(True, timeout))
@@ -550,6 +585,10 @@ class Lock:
             # Two instances, because a raised exception refers to this object through its traceback.
             hold.lost = error(lib.CORERING_ERROR_NOT_HELD, _SHARE_LOST)
             raise error(lib.CORERING_ERROR_NOT_HELD, _SHARE_LOST)
+        if self.ttl and isinstance(hold.lost, WrongTokenError):
+            # An earlier upgrade with an unknown outcome had replaced the token.
+            hold.lost = None
+            session._keep_alive.hold(hold, self.ttl)
 
     def __enter__(self) -> Lock:
         self.take(self.wait_ms(None, None))
