@@ -87,7 +87,9 @@ impl Groups {
     pub fn health(&self, view: &View, unreachable: &[NodeId]) -> Vec<GroupHealth> {
         let is_up = |node| self.is_reporting(view, node) && !unreachable.contains(&node);
         if self.is_grown() {
-            assess_all(view, self.policy(view).replicas, &is_up, &self.broken_links(), &self.nodes_with_faulty_disks())
+            // In this order, because an unconfirmed link becomes a broken one.
+            let links = [&self.unconfirmed_links()[..], &self.broken_links()];
+            assess_all(view, self.policy(view).replicas, &is_up, links, &self.nodes_with_faulty_disks())
         } else {
             Vec::new()
         }
@@ -105,11 +107,10 @@ fn assess_all(
     view: &View,
     replicas: usize,
     is_up: &dyn Fn(NodeId) -> bool,
-    broken: &[Link],
+    links: [&[Link]; 2],
     faulty: &[NodeId],
 ) -> Vec<GroupHealth> {
-    let mut all =
-        Vec::from_iter(view.groups.values().map(|group| assess(view, group, replicas, is_up, broken, faulty)));
+    let mut all = Vec::from_iter(view.groups.values().map(|group| assess(view, group, replicas, is_up, links, faulty)));
     all.extend(view.slot_map().gaps().map(|slots| {
         let problems = vec!["no running node reports a replica".to_owned()];
         GroupHealth {
@@ -131,7 +132,7 @@ fn assess(
     group: &GroupView,
     replicas: usize,
     is_up: &dyn Fn(NodeId) -> bool,
-    broken: &[Link],
+    [unconfirmed, broken]: [&[Link]; 2],
     faulty: &[NodeId],
 ) -> GroupHealth {
     let (id, voters) = (GroupId::of(group.slots), &group.members.voters);
@@ -151,7 +152,14 @@ fn assess(
         }),
     };
     let mut problems = Vec::from_iter(voters.iter().filter_map(problem));
-    let working = voters.len() - problems.len();
+    let mut working = Vec::from_iter(voters.iter().filter(|node| problem(node).is_none()));
+    for (one, other) in unconfirmed {
+        if working.contains(&one) && working.contains(&other) {
+            working.retain(|node| *node != other);
+            problems.push(format!("node {one} has yet to reach node {other}"));
+        }
+    }
+    let working = working.len();
     if voters.is_empty() {
         let holders = view.nodes.keys().filter(|node| is_up(**node) && view.replica(**node, id).is_some());
         let holders = Vec::from_iter(holders.map(|node| format!("node {node}"))).join(", ");
@@ -211,11 +219,11 @@ mod tests {
                 };
                 view.record(NodeId(node), NodeReport { replicas: vec![replica], ..NodeReport::default() }, 0);
             }
-            let [known, gap] = &assess_all(&view, 3, &|node| node.0 < up, &[], &[])[..] else { panic!() };
+            let [known, gap] = &assess_all(&view, 3, &|node| node.0 < up, [&[]; 2], &[])[..] else { panic!() };
             assert_eq!((known.problems.concat().as_str(), known.spare_voters), (problem, problem.is_empty().into()));
             assert_eq!((known.is_under_replicated, gap.slots, gap.leader), (!problem.is_empty(), unknown, None));
             for (broken, may_lead) in [(vec![], false), (vec![(NodeId(1), NodeId(0))], true)] {
-                let unheard = &assess_all(&view, 3, &|node| node.0 > 0, &broken, &[])[0];
+                let unheard = &assess_all(&view, 3, &|node| node.0 > 0, [&[], &broken], &[])[0];
                 assert_eq!((unheard.leader, unheard.may_have_unheard_leader), (None, may_lead));
                 assert_eq!(unheard.problems[0] == "node 0 runs behind a broken link", may_lead);
             }

@@ -19,7 +19,7 @@ const CHECKS_AGREE_NS: u64 = 5_000_000_000;
 pub struct LinkState {
     /// Their reports do not arrive.
     pub unheard: Vec<NodeId>,
-    /// Its health checks of them fail. Older connections may still work.
+    /// Its health checks of them fail, or have yet to pass. Older connections may still work.
     pub unreachable: Vec<NodeId>,
     /// They have either trouble with this node, or cannot tell it.
     pub missed_by: Vec<NodeId>,
@@ -97,6 +97,12 @@ impl LinkTable {
         self.broken_from_ns.iter().filter(move |(_, from_ns)| now_ns >= **from_ns).map(|(link, _)| *link)
     }
 
+    /// The links that fail by their first node's own account, but not for long enough to count as broken.
+    pub fn unconfirmed(&self, now_ns: u64) -> Vec<Link> {
+        let recent = self.broken_from_ns.iter().filter(|(link, from_ns)| now_ns < **from_ns && self.misses(**link));
+        recent.map(|(link, _)| *link).collect()
+    }
+
     pub fn is_at_broken_link(&self, node: NodeId, now_ns: u64) -> bool {
         self.lasting(now_ns).any(|link| node == link.0 || node == link.1)
     }
@@ -153,6 +159,7 @@ mod tests {
             let mut table = table(3, failing);
             table.update_timers(CHECKS_AGREE_NS - 1, 0);
             assert_eq!(table.broken(CHECKS_AGREE_NS - 1), []);
+            assert_eq!(Vec::from_iter(table.unconfirmed(0).iter().map(|it| (it.0.0, it.1.0))), failing);
             assert_eq!(Vec::from_iter(table.broken(CHECKS_AGREE_NS).iter().map(|it| (it.0.0, it.1.0))), broken);
         }
     }

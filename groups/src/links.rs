@@ -42,6 +42,11 @@ impl Groups {
         self.links.lock().table.broken(self.now_ns())
     }
 
+    /// The links that have just failed, or whose node has just returned. No promise may rely on them.
+    pub fn unconfirmed_links(&self) -> Vec<Link> {
+        self.links.lock().table.unconfirmed(self.now_ns())
+    }
+
     /// Names the nodes to which this one cannot connect, and those that cannot connect to it.
     pub fn note_health_checks(&self, unreachable: Vec<NodeId>, missed_by: Vec<NodeId>) {
         let checked = LinkState { unheard: Vec::new(), unreachable, missed_by };

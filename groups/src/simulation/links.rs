@@ -125,3 +125,24 @@ fn the_leader_of_the_only_group_finds_the_voter_between_the_ends_of_a_broken_lin
     };
     for_each_seed(0..2, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), run));
 }
+
+#[test]
+fn a_broken_link_does_not_count_while_one_of_its_ends_returns() {
+    let run = |cluster: &Rc<Cluster>| {
+        cluster.split_into(2);
+        cluster.settle();
+        let own = cluster.root_leader().unwrap().own_node().unwrap();
+        let away = NodeId((own.0 + 1) % 3);
+        assert_eq!(spare_voters(cluster), 1);
+        for is_away in [false, true, false] {
+            fail_checks(cluster, |from, to| [from, to].contains(&away) && (is_away || ![from, to].contains(&own)));
+            for _ in 0..5 {
+                cluster.run_for(FAILOVER / 2);
+                assert_eq!(spare_voters(cluster), 0);
+            }
+        }
+        fail_checks(cluster, |_, _| false);
+        cluster.wait_until("a voter can fail", || spare_voters(cluster) == 1);
+    };
+    for_each_seed(0..1, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), run));
+}
