@@ -126,6 +126,18 @@ def test_chaos_waits_while_a_link_between_followers_is_broken(tmp_path: Path) ->
         assert chaos.stdout is not None and any(b"a link between voters is broken" in line for line in chaos.stdout)
 
 
+def test_a_user_is_deleted_at_a_node_that_misses_the_root_leader(tmp_path: Path) -> None:
+    with Network(60) as network:
+        nodes = network.enter_context(cluster(tmp_path, network.node))
+        for step in ("grow", "balance"):
+            tool("cluster", step, "--url", f"redis://{nodes.nodes[0].address}")
+        leader = nodes.nodes.index(nodes.leader())
+        nodes.nodes[leader].command("ACL", "SETUSER", "gone")
+        ip(f"route add blackhole {network.host((leader + 1) % 3)}", wrapper=network.wrappers[leader])
+        nodes.nodes[leader].command("ACL", "DELUSER", "gone")
+        assert "gone" not in nodes.nodes[(leader + 1) % 3].command("ACL", "USERS")
+
+
 SYN = "tcp flags & (syn|ack) == syn"
 
 

@@ -706,3 +706,31 @@ def test_transact_retries_if_a_split_ends_it_inside_savepoints(tmp_path: Path) -
     with grown(tmp_path / "db") as node, corering.connect(node.url) as db:
         db.transact(work, timeout=120)
         assert (len(attempts) > 1, len(db)) == (True, len(keys) + 1)
+
+
+@pytest.mark.parametrize("change", [("SETUSER", "app", "resetkeys"), ("DELUSER", "app")])
+def test_a_wait_takes_nothing_once_its_revocation_is_acknowledged(server: Server, change: tuple[str, ...]) -> None:
+    with ThreadPoolExecutor() as pool, corering.connect(server.url) as admin:
+        for name in "abcde":
+            server.command("ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all")
+            with corering.connect(f"corering://app:pw@{server.address}") as db:
+                with admin.lock(name):
+                    waits = [pool.submit(db.queue(name).receive, timeout=30), pool.submit(db.lock(name).acquire)]
+                    until(lambda name=name: len(admin.lock_info(name)) == 2)
+                    server.command("ACL", *change)
+                    admin.queue(name).send(b"secret")
+                assert all(isinstance(wait.exception(), corering.Error) for wait in waits)
+                assert admin.lock_info(name) == [] and len(admin.queue(name).receive(timeout=0)) == 1
+
+
+def test_an_upgrade_with_an_unknown_outcome_can_be_repeated(server: Server) -> None:
+    with corering.connect(server.url) as db:
+        with db.lock("a", mode="shared", ttl=6) as lock:
+            server.freeze()
+            with corering.deadline(0.3), pytest.raises(corering.OutcomeUnknownError):
+                lock.upgrade()
+            server.process.send_signal(signal.SIGCONT)
+            until(lambda: lock.lost)
+            lock.upgrade()
+            assert lock.lost is None
+        until(lambda: db.lock_info("a") == [])

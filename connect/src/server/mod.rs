@@ -256,16 +256,14 @@ async fn supervise(session: &Session) {
             or(changed, session.executor.sleep(Duration::from_secs(1))).await;
         }
         let mut can_sync = true;
-        for _ in 0..STOP_MS_MAX {
+        for _ in (0..STOP_MS_MAX).take_while(|_| session.host.is_serving()) {
             let timed_out = async {
                 session.executor.sleep(STOP_SYNC_MAX).await;
                 false
             };
-            can_sync = can_sync
-                && session.host.is_serving()
-                && or(async { session.sync_writes().await.is_ok() }, timed_out).await;
+            can_sync = can_sync && or(async { session.sync_writes().await.is_ok() }, timed_out).await;
             let is_synced = !can_sync || !session.has_unsynced_writes();
-            let is_over = session.is_settled() && is_synced || !session.host.is_serving();
+            let is_over = session.is_settled() && is_synced;
             // The last reply needs a moment to reach the socket.
             session.executor.sleep(Duration::from_millis(1)).await;
             if is_over {

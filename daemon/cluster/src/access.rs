@@ -29,6 +29,10 @@ impl Access {
         Protection::from_settings(&self.settings, &self.users)
     }
 
+    pub(crate) fn has_expired_certificate(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.has_expired())
+    }
+
     /// A digest that is equal on nodes with the same users, passwords and TLS mode. It is keyed, so
     /// it is useless for guessing passwords.
     pub fn digest(&self, secret: &Secret) -> String {

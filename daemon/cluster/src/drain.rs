@@ -98,6 +98,10 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
         let cause = format!("the link of nodes {} and {} is broken", one.min(other), one.max(other));
         return Err(Refusal::Refused(format!("writes would stop without node {number}: {cause}")));
     }
+    let failing = [node.groups.unconfirmed_links(), node.groups.broken_links()].concat();
+    if let Some((one, other)) = link_against_quorum(&working, voters().count(), &failing).filter(|_| target.is_voter) {
+        return Err(Refusal::Wait(format!("nodes {one} and {other} have yet to reach each other")));
+    }
     if target.id == status.id {
         let successor = leadership_transfer::best_successor(node, &status).filter(|successor| !is_drained(successor));
         let successor = successor

@@ -14,11 +14,12 @@ use corering_groups::GroupId;
 use serde_json::{Value, json};
 
 use super::access::Protection;
+use super::catalog::relay;
 use super::listener::{NOT_A_MEMBER, set_timeouts};
 use super::members;
 use super::node::Node;
 use super::node_info::NodeInfo;
-use super::peers::CONNECT_TIMEOUT;
+use super::peers::{CONNECT_TIMEOUT, PeerState};
 use super::protocol::{self, Refusal, is_unknown_request};
 use super::removals::{Removals, has_valid_proof};
 use super::status::Cluster as _;
@@ -51,10 +52,15 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["failover"] = (node.failover.as_millis() as u64).into();
     message["run"] = node.run.into();
     message["makes_backups"] = node.makes_backups().into();
-    message["unreachable"] = unreachable_nodes(node).iter().map(|number| number.0).collect();
+    message["unreachable"] =
+        nodes_where(node, |peer| peer.unreachable.is_some()).iter().map(|number| number.0).collect();
     message["damaged_groups"] = node.groups.damaged_groups().iter().map(|group| group.0).collect();
     message["refuses_for"] = node.groups.refuses_writes_for().map(|full| full.0).into();
+    message["certificate_expired"] = node.peers.access.get().has_expired_certificate().into();
     message["disk_fault"] = node.groups.root.disk_fault().into();
+    if node.groups.is_grown() {
+        message["rights"] = json!(relay::known_versions(node));
+    }
     let status = node.root_group.status();
     if status.leader == Some(status.id) {
         // A message has no room to describe each node twice, so a member names its place in `others`.
@@ -81,12 +87,9 @@ fn record_members(node: &Node, message: &Value) {
     node.root_group.note_members(LogIndex(commit_index), members.collect());
 }
 
-fn unreachable_nodes(node: &Node) -> Vec<NodeId> {
+pub(super) fn nodes_where(node: &Node, holds: impl Fn(PeerState) -> bool) -> Vec<NodeId> {
     let others = node.peers.others().into_iter();
-    others
-        .filter(|(_, info)| node.peers.peer(&info.key).unreachable.is_some())
-        .filter_map(|(number, _)| number)
-        .collect()
+    others.filter(|(_, info)| holds(node.peers.peer(&info.key))).filter_map(|(number, _)| number).collect()
 }
 
 /// Passes the results of the checks in both directions to the link table.
@@ -98,7 +101,8 @@ pub(super) fn publish_results(node: &Node) {
             let is_silent = peer.unreachable.is_some() && peer.checked_at.is_none_or(|at| at.elapsed() > CHECK_OVERDUE);
             number.filter(|_| is_silent || peer.misses_this_node)
         });
-        node.groups.note_health_checks(unreachable_nodes(node), missed_by.collect());
+        let unreached = nodes_where(node, |peer| !peer.was_checked || peer.unreachable.is_some());
+        node.groups.note_health_checks(unreached, missed_by.collect());
     }
 }
 
@@ -141,6 +145,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     }
     peers.update_peer(from, |peer| peer.run = run);
     record_members(node, message);
+    relay::record_versions(node, &message["rights"]);
     peers.record_greeting(from, message);
     let damaged = serde_json::from_value::<Vec<u16>>(message["damaged_groups"].clone()).unwrap_or_default();
     peers.update_peer(from, |peer| peer.damaged_groups = damaged.into_iter().map(GroupId).collect());
@@ -149,6 +154,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| peer.are_writes_stopped = message["writes_stopped"] == true);
     peers.update_peer(from, |peer| peer.makes_backups = message["makes_backups"] == true);
     peers.update_peer(from, |peer| peer.disk_fault = message["disk_fault"].as_str().map(str::to_owned));
+    peers.update_peer(from, |peer| peer.has_expired_certificate = message["certificate_expired"] == true);
     peers.update_peer(from, |peer| peer.replicas = message["replicas"].as_u64());
     peers.update_peer(from, |peer| peer.failover_ms = message["failover"].as_u64());
     peers.update_peer(from, |peer| peer.omits_links = message["unreachable"].is_null());
@@ -197,6 +203,11 @@ pub(super) fn check(node: &Node, other: &NodeInfo) -> bool {
         check_seed(node, &other.cluster_address);
     }
     node.peers.update_peer(&other.key, |peer| peer.unreachable = result.err().map(|error| describe_failure(&error)));
+    node.peers.update_peer(&other.key, |peer| peer.was_checked = true);
+    if has_passed {
+        // The next check tries again.
+        let _ = relay::catch_up(node, other);
+    }
     if needs_probe(node, &other.key) {
         let term = node.root_group.status().term;
         if let Some(protection) = probe_client_port(&other.client_address) {

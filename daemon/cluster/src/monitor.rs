@@ -30,6 +30,7 @@ pub enum ProblemKind {
     /// The node requires less of clients than this node, or more.
     Protection,
     OtherUsers,
+    ExpiredCertificate,
 }
 
 /// The problems of the nodes, as this one sees them.
@@ -40,6 +41,8 @@ pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKi
     // Only a leader learns of them from heartbeats, which do not carry the cause.
     let mut faulty = BTreeMap::from_iter(node.groups.nodes_with_faulty_disks().into_iter().map(|it| (it, None)));
     faulty.extend(node.groups.own_node().zip(node.groups.root.disk_fault().map(Some)));
+    let mut expired =
+        Vec::from_iter(node.groups.own_node().filter(|_| node.peers.access.get().has_expired_certificate()));
     for (number, info) in node.peers.others() {
         let Some(number) = number else { continue };
         let (peer, name) = (node.peers.peer(&info.key), format!("node {number} at {}", info.cluster_address));
@@ -53,6 +56,7 @@ pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKi
         if peer.disk_fault.is_some() && (is_current || faulty.contains_key(&number)) {
             faulty.insert(number, peer.disk_fault.clone());
         }
+        expired.extend(peer.has_expired_certificate.then_some(number));
         // Reports about users lag behind the catalog, which makes them equal.
         let has_catalog = node.catalog.version() > 0;
         let shortfall = if has_catalog { Protection::transport_shortfall } else { Protection::shortfall };
@@ -68,6 +72,10 @@ pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKi
             let text = format!("{other_name} and {own_name} have different users, passwords or TLS settings");
             problems.insert((number, ProblemKind::OtherUsers), text);
         }
+    }
+    for number in expired {
+        let text = format!("the TLS certificate of node {number} has expired: library clients fail while it leads");
+        problems.insert((number, ProblemKind::ExpiredCertificate), text);
     }
     for (number, cause) in faulty {
         let cause = cause.as_deref().unwrap_or("see its log");
@@ -146,7 +154,11 @@ impl ClusterMonitor {
         self.checks.retain(|key, _| key.is_none_or(|key| others.iter().any(|(_, other)| other.key == key)));
         let misses_any = others.iter().any(|(_, other)| self.node.peers.peer(&other.key).unreachable.is_some());
         for (_, other) in others {
-            let interval = if health::needs_probe(&self.node, &other.key) { TICK } else { CHECK_INTERVAL };
+            // A node that has returned counts only once it is reached.
+            let peer = self.node.peers.peer(&other.key);
+            let has_returned = peer.unreachable.is_some() && peer.checked_at.is_some_and(|at| at.elapsed() < 2 * TICK);
+            let interval =
+                if has_returned || health::needs_probe(&self.node, &other.key) { TICK } else { CHECK_INTERVAL };
             self.start_check(Some(other.key), interval, move |node| _ = health::check(node, &other));
         }
         // A missing node may have taken this one's former address.
@@ -196,7 +208,7 @@ impl ClusterMonitor {
         self.problems.retain(|problem @ (node, kind), started_at| {
             let (is_resolved, seconds) = (!current.contains_key(problem), started_at.elapsed().as_secs());
             let is_superseded = match kind {
-                ProblemKind::Unreachable => false,
+                ProblemKind::Unreachable | ProblemKind::ExpiredCertificate => false,
                 ProblemKind::Unresponsive => {
                     current.contains_key(&(*node, ProblemKind::Unreachable)) || status.leader != Some(status.id)
                 }
@@ -211,6 +223,7 @@ impl ClusterMonitor {
                     ProblemKind::Unreachable => "is reachable again",
                     ProblemKind::Unresponsive => "acknowledges heartbeats again",
                     ProblemKind::FaultyDisk => "has a working disk again",
+                    ProblemKind::ExpiredCertificate => "has a current TLS certificate again",
                     ProblemKind::Protection | ProblemKind::OtherUsers => {
                         "has the same users and TLS settings as this node again"
                     }

@@ -322,14 +322,14 @@ impl Node {
         result.map(drop)
     }
 
-    /// Those between voters that respond. Each has this node first, or else its lower one.
-    fn broken_links(&self, status: &RaftStatus) -> Vec<(NodeId, NodeId)> {
+    /// The `links` between voters that respond. Each has this node first, or else its lower one.
+    fn between_voters(&self, status: &RaftStatus, links: Vec<(NodeId, NodeId)>) -> Vec<(NodeId, NodeId)> {
         let responds = |member: &&Member| member.id == status.id || !members::is_unresponsive(status, member);
         let voters = status.members.iter().filter(|member| member.is_voter).filter(responds);
         let is_voter = |node| voters.clone().any(|member| member.node == node);
         let order = |node: NodeId| (self.groups.own_node() != Some(node), node);
         let sort = |(one, other)| if order(one) < order(other) { (one, other) } else { (other, one) };
-        let links = self.groups.broken_links().into_iter().map(sort);
+        let links = links.into_iter().map(sort);
         let links = links.filter(|&(one, other)| one != other && is_voter(one) && is_voter(other));
         Vec::from_iter(BTreeSet::from_iter(links))
     }
@@ -406,6 +406,10 @@ impl Cluster for Node {
         &self.catalog
     }
 
+    fn await_catalog_in_groups(&self) -> Result<(), corering_exec::errors::CommandError> {
+        super::catalog::relay::await_groups(self)
+    }
+
     fn client_addresses(&self) -> Vec<String> {
         let mut members = self.root_group.status().members;
         members.sort_by_key(|member| member.node);
@@ -462,9 +466,14 @@ impl Cluster for Node {
             weak.extend(groups.into_iter().filter_map(named));
         }
         weak.extend(super::health::unequal_peer_settings(self));
-        let links = if self.groups.is_grown() { Vec::new() } else { self.broken_links(&status) };
-        for (one, other) in &links {
+        let [unconfirmed, links] = [self.groups.unconfirmed_links(), self.groups.broken_links()]
+            .map(|links| self.between_voters(&status, links));
+        // With several groups, the broken links of all nodes are listed with those.
+        for (one, other) in links.iter().filter(|_| !self.groups.is_grown()) {
             weak.push(format!("the link of nodes {one} and {other} is broken, although both are running"));
+        }
+        let without_links = behind.len();
+        for (one, other) in links.iter().chain(&unconfirmed) {
             // A quorum has at most one of its ends.
             if !behind.contains(&one.0) && !behind.contains(&other.0) {
                 behind.push(other.0);
@@ -473,9 +482,15 @@ impl Cluster for Node {
         let rebuilds = members::discount_rebuilt_voters(&mut status, &transfers);
         let incoming = self.root_group.incoming_voters();
         status.members.iter_mut().for_each(|member| member.is_voter &= !incoming.contains(&member.id));
+        let cause = match unconfirmed.first() {
+            _ if has_damaged_voter => Some("not all voters are intact".to_owned()),
+            _ if !links.is_empty() => Some("a link between voters is broken".to_owned()),
+            link => link
+                .filter(|_| behind.len() > without_links)
+                .map(|(one, other)| format!("voters {one} and {other} have yet to reach each other")),
+        };
         let mut report = members::report(&status, transfers, behind);
-        if (has_damaged_voter || !links.is_empty()) && status.leader == Some(status.id) {
-            let cause = if has_damaged_voter { "not all voters are intact" } else { "a link between voters is broken" };
+        if let Some(cause) = cause.filter(|_| status.leader == Some(status.id)) {
             report.advice = format!("{cause}; {} of them can fail", report.spare_voters);
         }
         report.are_writes_stopped = stopped.is_some();

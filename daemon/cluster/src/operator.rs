@@ -6,6 +6,7 @@
 //! its holder join.
 
 use std::io;
+use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,8 +42,15 @@ pub fn send_command(invitation: &str, command: &Value) -> Result<String, Refusal
     Ok(reply["done"].as_str().unwrap_or_default().to_owned())
 }
 
+/// The operator's tool sends nothing after its command, until it closes the connection.
+fn is_awaiting_reply(socket: &TcpStream) -> bool {
+    let peeked = socket.set_read_timeout(Some(Duration::from_millis(1))).and_then(|()| socket.peek(&mut [0]));
+    peeked.is_err_and(|error| matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted))
+}
+
 /// Executes the command in `request` and sends the reply.
 pub(super) fn handle_command(node: &Arc<Node>, request: &Value, stream: &mut IncomingStream) -> io::Result<()> {
+    let socket = stream.get_ref().try_clone()?;
     let mut reply = |result: Result<String, Refusal>| {
         protocol::write_message(
             stream,
@@ -63,7 +71,7 @@ pub(super) fn handle_command(node: &Arc<Node>, request: &Value, stream: &mut Inc
         // An older release refuses this.
         (Some("ping"), _) => reply(Ok(String::new())),
         (Some("chaos"), _) => {
-            let fault = chaos::start_fault(node, command);
+            let fault = chaos::start_fault(node, command, || is_awaiting_reply(&socket));
             let sent = reply(fault.clone().map(|fault| fault.to_string()));
             fault.iter().for_each(|fault| chaos::inject(node, fault));
             sent

@@ -78,6 +78,11 @@ pub struct PeerState {
     pub run: Option<u64>,
     /// Why the last health check failed.
     pub unreachable: Option<String>,
+    /// One of this process's health checks of it has ended.
+    pub(crate) was_checked: bool,
+    /// Of its catalog, by its own account or another node's. Known only with several groups.
+    pub(crate) rights_version: u64,
+    pub(crate) has_expired_certificate: bool,
     /// Its health checks of this node fail.
     pub(crate) misses_this_node: bool,
     /// When its last health check, or its reply to one, arrived.

@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 
 use corering_acl::{
     AclDenial, DenialContext, DenialReason, KeyPermission, KeyRequirement, Login, LoginRefresh, PermissionError,
-    StandingRequest, User,
+    StandingRequest, User, WaitKind,
 };
 use corering_connect::groups::Group;
 use corering_connect::protocol::{CLUSTER_ID, DATABASE_ID, RECOVERED, RUN_ID, START, VERSION};
@@ -82,6 +82,11 @@ fn calls<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
             thread: Rc::clone(&thread),
             connection: Rc::clone(&connection),
         });
+        // A change of its user ends the connection, and waits until that has cancelled its calls.
+        let before = Arc::clone(&host.user);
+        let check =
+            move |user: &User, _: &_| user.has_same_permissions(&before).then_some(()).ok_or(PermissionError::Command);
+        session.info().rights.begin_wait(session.accounts(), WaitKind::Other, Box::new(check));
         // In a task of its own, so that its time does not count as that of one command.
         let (finished, has_finished) = futures_channel::oneshot::channel::<()>();
         let serve = async move {
@@ -92,6 +97,7 @@ fn calls<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
         };
         session.thread().executor.spawn(TaskClass::Foreground, Box::pin(serve));
         let _ = has_finished.await;
+        session.info().rights.end_wait();
         session.abandon();
         Ok(())
     })

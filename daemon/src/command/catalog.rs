@@ -6,10 +6,11 @@
 use std::sync::Arc;
 
 use corering_acl::Users;
-use corering_cluster::catalog::{Catalog, Edits, LocalChange, Outcome, user_edits};
+use corering_cluster::catalog::{Catalog, Edits, LocalChange, Outcome, SCRIPT, user_edits};
 use corering_exec::errors::CommandError;
 use corering_resp::Request;
 
+use super::own_thread::on_own_thread;
 use super::{permissions, table};
 use crate::connection::session::Session;
 
@@ -45,7 +46,12 @@ pub async fn commit<T>(
         }
         session.refresh_settings();
         let (edits, result) = build(session)?;
+        // A node that lacks a script says so, and clients load it again.
+        let adds_script = !edits.is_empty() && edits.keys().all(|key| key.starts_with(SCRIPT));
         if catalog.propose(base, edits).await? == Outcome::Applied {
+            if !adds_script {
+                await_groups(session).await?;
+            }
             return Ok(result);
         }
     }
@@ -68,7 +74,26 @@ pub async fn change_users<T>(
     change: impl Fn(&mut Users) -> Result<T, CommandError>,
 ) -> Result<T, CommandError> {
     match scope(session) {
-        Scope::Process(_permit) => session.shared().change_users(change),
+        Scope::Process(_permit) => change_local_users(session, change).await,
         Scope::Cluster(catalog) => commit(session, request, &catalog, |session| plan_users(session, &change)).await,
     }
+}
+
+pub async fn change_local_users<T>(
+    session: &Session,
+    change: impl FnOnce(&mut Users) -> Result<T, CommandError>,
+) -> Result<T, CommandError> {
+    let changed = session.shared().change_users(change)?;
+    for pause in session.shared().pauses_for_revoked_waits() {
+        session.thread().executor.sleep(pause).await;
+    }
+    Ok(changed)
+}
+
+/// The root group's quorum does not speak for the leaders of other groups.
+async fn await_groups(session: &Session) -> Result<(), CommandError> {
+    let Some(cluster) = session.cluster().filter(|cluster| cluster.groups().is_grown()).cloned() else { return Ok(()) };
+    let unconfirmed =
+        |error| CommandError::text(format!("UNKNOWN the change is stored, but is not confirmed: {error}"));
+    on_own_thread(move || cluster.await_catalog_in_groups()).await.map_err(unconfirmed)?
 }

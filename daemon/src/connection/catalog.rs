@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corering_acl::Users;
 use corering_cluster::catalog::{Arrival, Entries, LIBRARY, Listener, SCRIPT, SCRIPT_FLUSH, Update, key};
@@ -10,6 +11,9 @@ use corering_lua::Sha;
 use corering_lua::functions::Library;
 
 use super::shared::Shared;
+
+/// A connection that is stuck must not keep an administrator waiting.
+const CANCEL_MS_MAX: usize = 250;
 
 impl Shared {
     /// Makes a cluster node follow the catalog. Must be called before it serves clients.
@@ -26,6 +30,15 @@ impl Shared {
             client.mailbox.wake();
         }
         Ok(changed)
+    }
+
+    /// The pauses to make before a change of users is acknowledged, so that no revoked wait takes what is written afterwards.
+    pub fn pauses_for_revoked_waits(&self) -> impl Iterator<Item = Duration> + use<> {
+        let mut clients = self.registry.all_with_forwarded();
+        std::iter::repeat_n(Duration::from_millis(1), CANCEL_MS_MAX).take_while(move |_| {
+            clients.retain(|client| client.rights.is_wait_revoked());
+            !clients.is_empty()
+        })
     }
 
     /// Changes the settings for all connections. `change` may be called more than once.
@@ -61,6 +74,9 @@ impl Listener for Shared {
                 update.apply_to_users(users, &self.services.settings());
                 Ok::<(), Infallible>(())
             });
+            if update.arrival != Arrival::Late {
+                self.pauses_for_revoked_waits().for_each(std::thread::sleep);
+            }
         }
         self.apply_scripts(update);
         // The first update also drops libraries that the catalog never had.

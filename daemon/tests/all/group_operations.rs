@@ -300,7 +300,11 @@ fn a_lost_quorum_is_reported_and_recovered_from_one_replica() {
     expect(&mut Client::connect(cluster.port(1)), "MGET a b => 1 1");
 
     // The root group is recovered too. One other node has survived, and follows.
-    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    cluster.nodes[0].take().unwrap().kill();
+    for lost in ["ACL SETUSER lost", "ACL SETUSER lost on nopass"] {
+        until("the others change a user", || !Client::connect(cluster.port(1)).cmd(lost).is_error());
+    }
+    (1..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
     let recover_all = |node| tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(node)]);
     std::fs::remove_dir_all(cluster.dir(2).join("groups/08192")).unwrap();
     assert!(recover_all(2).contains("no replica of the slots 8192-16383") && !recover_all(0).contains("no replica"));
@@ -309,6 +313,8 @@ fn a_lost_quorum_is_reported_and_recovered_from_one_replica() {
     join(&mut cluster, 3, &[]);
     await_status(&cluster, "1 of 3 voters can fail");
     expect(&mut Client::connect(cluster.port(1)), "INCR a => 2\nMGET a b => 2 1");
+    Client::connect(cluster.port(0)).ok("ACL SETUSER new");
+    until("it has the recovered users", || text(&Client::connect(cluster.port(1)).cmd("ACL USERS")) == "default new");
 }
 
 #[test]
@@ -470,4 +476,25 @@ fn the_status_of_one_group_names_a_node_with_another_number_of_replicas() {
     let mut cluster = first_node(&[], &[], |_| ());
     join(&mut cluster, 1, &["--replicas", "5"]);
     await_status(&cluster, "the setting replicas differs between nodes: node 1 has 5, and node 0 has 3");
+}
+
+#[test]
+fn a_change_of_users_or_settings_succeeds_only_if_every_group_has_it() {
+    let mut cluster = first_node(&["--groups-per-node", "1"], &[], |_| ());
+    (1..3).for_each(|node| join(&mut cluster, node, &[]));
+    cluster.await_voters(3);
+    join(&mut cluster, 3, &[]);
+    grow(&cluster);
+    let mut client = Client::connect(cluster.port(0));
+    cluster.stop(3);
+    until("a change needs only quorums", || !client.cmd("ACL SETUSER u on >word +@all ~*").is_error());
+    // The root group keeps its quorum, and some other group does not.
+    cluster.stop(2);
+    // The second changes nothing more.
+    for change in ["ACL DELUSER u", "ACL DELUSER u", "CONFIG SET maxmemory 1gb"] {
+        expect(&mut client, &format!("{change} => UNKNOWN the change is stored, but is not confirmed by node…"));
+    }
+    cluster.start(2, &[]);
+    until("the change succeeds", || client.cmd("ACL DELUSER u") == Value::Integer(0));
+    assert!(Client::connect(cluster.port(2)).cmd("AUTH u word").is_error());
 }

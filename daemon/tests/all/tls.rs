@@ -475,3 +475,35 @@ fn a_listed_client_certificate_vouches_for_no_other() {
         }
     }
 }
+
+#[test]
+fn a_trusted_server_certificate_vouches_for_no_other() {
+    let (mut params, key) =
+        (CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap(), KeyPair::generate().unwrap());
+    params.is_ca = IsCa::ExplicitNoCa;
+    let key_pem = key.serialize_pem();
+    let leaf = TestCa { issuer: CertifiedIssuer::self_signed(params, key).unwrap(), ..TestCa::new() };
+    let own = [("own.crt", leaf.issuer.pem()), ("own.key", key_pem)].map(|(name, pem)| {
+        std::fs::write(leaf.path(name), pem).unwrap();
+        leaf.path(name).display().to_string()
+    });
+    for (files, is_trusted) in [(&own, true), (&leaf.issue("other", "127.0.0.1"), false)] {
+        let server = Server::standalone(&flags("yes", files));
+        for named in [&[][..], &["--cacert", &own[0]]] {
+            let mut tool = std::process::Command::new(env!("CARGO_BIN_EXE_corering"));
+            tool.args(["cache", "--tls", "--port", &server.port.to_string()]).args(named).env("SSL_CERT_FILE", &own[0]);
+            assert_eq!(tool.output().unwrap().status.success(), is_trusted, "{named:?}");
+        }
+    }
+}
+
+#[test]
+fn the_log_and_the_status_name_an_expired_certificate() {
+    let files = ["crt", "key"].map(|end| format!("{}/tests/certificates/expired.{end}", env!("CARGO_MANIFEST_DIR")));
+    let mut cluster = crate::common::cluster::Cluster::unstarted(&[]);
+    cluster.start(0, &[]);
+    let invitation = cluster.invitation("start");
+    cluster.start(1, &[&flags("optional", &files)[..6], &["--join", &invitation]].concat());
+    crate::group_operations::await_status(&cluster, "the TLS certificate of node 1 has expired");
+    assert!(cluster.logs().contains("the certificate in tls-cert-file has expired"));
+}

@@ -41,8 +41,12 @@ pub fn run(node: &Node) {
 pub fn connect(node: &Node, purpose: &str) -> io::Result<OutgoingStream> {
     let status = node.root_group.status();
     let leader = members::leader(&status).filter(|leader| leader.id != status.id).and_then(NodeInfo::from_member);
-    let leader = node.peers.with_current_address(leader.ok_or(io::ErrorKind::NotConnected)?);
-    let mut stream = node.peers.connect(&leader.cluster_address, &leader.key, CONNECT_TIMEOUT)?;
+    connect_to(node, leader.ok_or(io::ErrorKind::NotConnected)?, purpose)
+}
+
+pub fn connect_to(node: &Node, other: NodeInfo, purpose: &str) -> io::Result<OutgoingStream> {
+    let other = node.peers.with_current_address(other);
+    let mut stream = node.peers.connect(&other.cluster_address, &other.key, CONNECT_TIMEOUT)?;
     protocol::call(&mut stream, &json!({ "want": "catalog", "purpose": purpose }))?;
     set_timeouts(stream.get_ref(), Some(INSTALL_TIMEOUT + CONNECT_TIMEOUT))?;
     Ok(stream)

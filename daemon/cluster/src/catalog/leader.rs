@@ -135,12 +135,15 @@ fn await_followers(node: &Node, version: u64) {
     }
 }
 
-/// Serves a member's connection: one proposal, or polls until this node stops leading.
+/// Serves a member's connection: one proposal or copy, or polls until this node stops leading.
 pub fn serve(node: &Node, key: &Fingerprint, request: &Value, stream: &mut IncomingStream) -> io::Result<()> {
     let member = || node.peers.node_id_by_key(key).filter(|_| !node.peers.removals().contains(key));
     let Some(from) = member() else { return write_message(stream, &Refusal::Wait(NOT_A_MEMBER.to_owned()).to_json()) };
     write_message(stream, &json!({}))?;
     set_timeouts(stream.get_ref(), Some(5 * INSTALL_TIMEOUT))?;
+    if request["purpose"] == "copy" {
+        return write_message(stream, &super::relay::copy(node));
+    }
     if request["purpose"] == "propose" {
         let proposal = Proposal::from_json(from.0, &read_long_message(stream)?).ok_or(io::ErrorKind::InvalidData)?;
         return write_message(stream, &handle_proposal(node, &proposal).to_json());

@@ -9,6 +9,7 @@ mod follower;
 pub(crate) mod leader;
 mod proposer;
 mod records;
+pub(crate) mod relay;
 #[cfg(test)]
 mod simulation;
 mod snapshot;
@@ -19,6 +20,7 @@ use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
 use corering_acl::Users;
+use corering_engine::raft::RaftGroup as _;
 use corering_engine::{Client, Error};
 use corering_exec::errors::CommandError;
 use corering_exec::exit::{self, Failure};
@@ -37,6 +39,9 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The leader answers a follower's poll after this time, even without a change.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// `cluster alone` skips many times this number of log entries. The version follows, so that it passes those of
+/// the changes that were lost, which some nodes still have.
+const VERSION_STEP: u64 = 1 << 32;
 
 /// Server state that follows the catalog.
 pub trait Listener: Send + Sync {
@@ -155,7 +160,15 @@ impl Catalog {
 
     /// Reads the catalog from a new leader's engine, which must not serve any request before.
     pub fn load(&self, client: &Client) -> Result<(), Error> {
-        self.install(Arc::new(store::load(client, self.cluster_id())?), Arrival::Late);
+        let mut stored = store::load(client, self.cluster_id())?;
+        let floor =
+            self.peers.group.get().map_or(0, |group| group.status().commit_index.0 / VERSION_STEP * VERSION_STEP);
+        if (1..floor).contains(&stored.version) {
+            (stored.version, stored.rights_version) = (floor, floor);
+            // Only a leader of an older release needs this; others compute the same version.
+            let _ = store::commit(client, self.cluster_id(), &stored, &stored);
+        }
+        self.install(Arc::new(stored), Arrival::Late);
         self.allow_local_changes();
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Fault injection (chaos testing) in a running cluster. docs/chaos.md has the table of states.
 //!
-//! Guards: a fault starts only if every node allows it, is caught up and knows of no other active
+//! Guards: a fault starts only if every node allows it, is caught up, reaches the others and knows of no other active
 //! fault, and if the status has a spare voter. Every fault ends by itself.
 //! Leaves to the command line: scheduling the next fault.
 
@@ -23,14 +23,14 @@ use super::{health, leadership_transfer, members};
 
 /// At the leader: picks one of the faults in an operator command and notifies every node. The
 /// caller must [`inject`] it on this node after it has replied to the operator.
-pub(super) fn start_fault(node: &Node, command: &Value) -> Result<Fault, Refusal> {
+pub(super) fn start_fault(node: &Node, command: &Value, is_awaited: impl Fn() -> bool) -> Result<Fault, Refusal> {
     let (status, caught_up) = members::await_caught_up(node)?;
     let responsive = || status.members.iter().filter(|member| caught_up.contains(&member.id));
     if status.members.iter().filter(|member| member.is_voter).count() < 3 {
         return Err(Refusal::Refused("the cluster has fewer than three voters: a fault would stop writes".to_owned()));
     }
     let fault = pick_fault(&status, command).map_err(Refusal::Refused)?;
-    responsive().try_for_each(|member| notify_member(node, member, None))?;
+    responsive().try_for_each(|member| notify_member(node, member, None, false))?;
     let require_all =
         |ready: &[ReplicaId]| match status.members.iter().find(|it| !ready.contains(&it.id) || is_drained(it)) {
             Some(member) => Err(Refusal::Wait(format!("node {} is unresponsive, lagging or drained", member.node))),
@@ -38,7 +38,7 @@ pub(super) fn start_fault(node: &Node, command: &Value) -> Result<Fault, Refusal
         };
     require_all(&caught_up)?;
     let report = node.report();
-    // The leader can test only its own links.
+    // Older nodes do not test their links.
     let is_untested =
         node.groups.own_node() == Some(fault.node) && health::unreported_faults(node, &status.members).is_some();
     if report.spare_voters == 0 || report.are_writes_stopped || is_untested {
@@ -46,9 +46,13 @@ pub(super) fn start_fault(node: &Node, command: &Value) -> Result<Fault, Refusal
     }
     // Last, because it writes an entry, and a command may wait for hours.
     require_all(&members::await_working(node, None)?.1)?;
+    responsive().try_for_each(|member| notify_member(node, member, None, true))?;
+    if !is_awaited() {
+        return Err(Refusal::Refused("the command has ended".to_owned()));
+    }
     let mut target_last: Vec<&Member> = responsive().collect();
     target_last.sort_by_key(|member| member.node == fault.node);
-    target_last.into_iter().try_for_each(|member| notify_member(node, member, Some(&fault)))?;
+    target_last.into_iter().try_for_each(|member| notify_member(node, member, Some(&fault), false))?;
     Ok(fault)
 }
 
@@ -68,11 +72,12 @@ fn pick_fault(status: &RaftStatus, command: &Value) -> Result<Fault, String> {
 }
 
 /// Asks a node to record a fault. With `None`, only checks whether it would.
-fn notify_member(node: &Node, member: &Member, fault: Option<&Fault>) -> Result<(), Refusal> {
+fn notify_member(node: &Node, member: &Member, fault: Option<&Fault>, checks_links: bool) -> Result<(), Refusal> {
     let result = match NodeInfo::from_member(member) {
         _ if member.id == node.root_group.status().id => node.chaos.record(fault),
         Some(info) => {
-            let request = json!({ "want": "fault", "fault": fault.copied().map(Fault::to_json) });
+            let request =
+                json!({ "want": "fault", "fault": fault.copied().map(Fault::to_json), "check_links": checks_links });
             node.peers.call(&info, &request).map(drop).map_err(Refusal::from)
         }
         None => Err(Refusal::Refused("its address is unknown".to_owned())),
@@ -90,6 +95,9 @@ pub(super) fn handle_notification(node: &Node, request: &Value) -> Result<Option
         Value::Null => None,
         fault => Some(Fault::from_json(fault).ok_or_else(unknown)?),
     };
+    if let Some(other) = health::check_nodes(node, |_| request["check_links"] == true).first() {
+        return Err(Refusal::Wait(format!("it does not reach node {other}")));
+    }
     node.chaos.record(fault.as_ref()).map(|()| fault)
 }
 

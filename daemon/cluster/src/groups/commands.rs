@@ -179,7 +179,8 @@ fn back_up(node: &Node, options: ClusterBackupOptions) -> Result<String, Refusal
 
 /// Checks that every group keeps a quorum without a node. `working` are replicas of the root group.
 fn check_quorums(node: &Node, leaving: NodeId, working: &[ReplicaId]) -> Result<(), String> {
-    let (view, members, broken) = (node.groups.view(), node.root_group.status().members, node.groups.broken_links());
+    let (view, members) = (node.groups.view(), node.root_group.status().members);
+    let broken = [node.groups.unconfirmed_links(), node.groups.broken_links()].concat();
     let stays = |member: &&Member| {
         working.contains(&member.id)
             && member.node != leaving

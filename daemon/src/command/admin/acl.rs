@@ -293,7 +293,7 @@ fn load<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
             Ok(())
         };
         match catalog::scope(session) {
-            Scope::Process(_permit) => session.shared().change_users(replace)?,
+            Scope::Process(_permit) => catalog::change_local_users(session, replace).await?,
             Scope::Cluster(catalog) => {
                 let build = |session: &Session| {
                     let (mut edits, ()) = catalog::plan_users(session, replace)?;
