@@ -345,7 +345,8 @@ public:
             grant_.token = upgraded.token;
             code = corering_lock_release(db_, &session_, name_->data(), name_->size(), grant_.token, &raw,
                                          &grant_.count, nullptr);
-            if (code >= 0 && upgraded.count < 2) {
+            // The grant's count may include an earlier request with an unknown outcome, which was undone since.
+            if (code >= 0 && (upgraded.count < 2 || grant_.count == 0)) {
                 return failure{CORERING_ERROR_NOT_HELD,
                                "the shared lock was lost before the upgrade and is not held; acquire it again"};
             }

@@ -734,3 +734,16 @@ def test_an_upgrade_with_an_unknown_outcome_can_be_repeated(server: Server) -> N
             lock.upgrade()
             assert lock.lost is None
         until(lambda: db.lock_info("a") == [])
+
+
+def test_a_repeated_upgrade_does_not_take_the_first_attempt_for_its_lost_share(server: Server) -> None:
+    with corering.connect(server.url) as db:
+        lock = db.lock("a", mode="shared", lease=2)
+        lock.acquire()
+        until(lambda: db.lock_info("a") == [])
+        server.freeze()
+        with corering.deadline(0.3), pytest.raises(corering.OutcomeUnknownError):
+            lock.upgrade()
+        threading.Timer(0.3, server.process.send_signal, [signal.SIGCONT]).start()
+        with pytest.raises(corering.NotHeldError):
+            lock.upgrade()

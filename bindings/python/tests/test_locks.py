@@ -645,3 +645,15 @@ def test_an_expired_shared_hold_gets_no_later_token(db: corering.Database) -> No
             assert expired.token < later.token
             with pytest.raises(corering.NotHeldError):
                 expired.upgrade()
+
+
+def test_listings_read_no_freed_memory(tmp_path: Path) -> None:
+    program = """
+import corering, sys
+with corering.open(sys.argv[1], shards=1) as db:
+    locks = [db.session(ttl=600, label="label").lock("a", mode="shared") for _ in range(30)]
+    assert all(lock.acquire() for lock in locks)
+    assert [(part.mode, part.count) for part in db.lock_info("a")] == [("shared", 1)] * 30
+    assert [session.label for session in db.sessions()] == [b"label"] * 30
+"""
+    subprocess.run([sys.executable, "-c", program, tmp_path / "db"], env={**os.environ, "MALLOC_PERTURB_": "165"}, check=True)

@@ -574,13 +574,10 @@ class Lock:
         """The shared hold and the grant are one hold with a count of two, so this releases it once.
         If the shared hold was lost, that releases the lock.
         """
-        session, name = hold.session, self.name
-        check(
-            lib.corering_lock_release(
-                session._db, session._key, name, len(name), hold.token, self._options, ffi.NULL, ffi.NULL
-            )
-        )
-        if count < 2:
+        session, name, left = hold.session, self.name, ffi.new("uint32_t *")
+        check(lib.corering_lock_release(session._db, session._key, name, len(name), hold.token, self._options, left, ffi.NULL))
+        # The grant's count may include an earlier request with an unknown outcome, which was undone since.
+        if count < 2 or left[0] == 0:
             session._keep_alive.untrack(hold)
             # Two instances, because a raised exception refers to this object through its traceback.
             hold.lost = error(lib.CORERING_ERROR_NOT_HELD, _SHARE_LOST)

@@ -55,12 +55,14 @@ class LockPart:
 
 
 def fetch_array(kind: str, call: Any) -> list[Any]:
-    """Returns the array that `call` fills, retrying with a larger one until everything fits."""
+    """Returns the array that `call` fills, retrying with a larger one until everything fits. The elements
+    are copies, because an array's element does not keep the array alive.
+    """
     capacity, count = 16, ffi.new("size_t *")
     while True:
         array = ffi.new(f"{kind}[]", capacity)
         if check(call(array, capacity, count)) != lib.CORERING_BUFFER_TOO_SMALL:
-            return [array[at] for at in range(count[0])]
+            return [ffi.new(f"{kind} *", array[at])[0] for at in range(count[0])]
         capacity = int(count[0])
 
 
