@@ -168,7 +168,7 @@ fn a_damaged_key_fails_the_whole_of_an_mget() {
 }
 
 #[test]
-fn a_node_that_restarts_without_a_root_quorum_serves_a_healthy_group_or_says_why_not() {
+fn a_node_that_restarts_without_a_root_quorum_serves_a_healthy_group() {
     let mut cluster = two_groups(&[]);
     // Group 0 needs only node 0 from now on, and the root group needs node 1 too.
     (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
@@ -184,10 +184,14 @@ fn a_node_that_restarts_without_a_root_quorum_serves_a_healthy_group_or_says_why
     cluster.nodes[1] = None;
     restore_from(&copy_of(&cluster.dir(1)), &cluster.dir(1));
     await_status(&cluster, "no leader: ");
-    for reply in ["1", "CLUSTERDOWN this node lacks the latest users and settings"] {
+    for source in ["its own file", "a running peer", "a restarted peer"] {
+        if source == "a restarted peer" {
+            cluster.nodes[0] = None;
+            cluster.start(0, &[]);
+        }
         cluster.start(1, &[]);
         let mut client = Client::connect(cluster.port(1));
-        until(reply, || text(&client.cmd("GET b")).starts_with(reply));
+        until(&format!("it has the catalog from {source}"), || text(&client.cmd("GET b")) == "1");
         expect(&mut client, "PING => PONG");
         cluster.nodes[1] = None;
         std::fs::write(&node_file, &outdated).unwrap();

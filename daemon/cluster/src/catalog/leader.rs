@@ -142,7 +142,7 @@ pub fn serve(node: &Node, key: &Fingerprint, request: &Value, stream: &mut Incom
     write_message(stream, &json!({}))?;
     set_timeouts(stream.get_ref(), Some(5 * INSTALL_TIMEOUT))?;
     if request["purpose"] == "copy" {
-        return write_message(stream, &super::relay::copy(node));
+        return write_message(stream, &node.catalog.current().to_json(&Snapshot::default()));
     }
     if request["purpose"] == "propose" {
         let proposal = Proposal::from_json(from.0, &read_long_message(stream)?).ok_or(io::ErrorKind::InvalidData)?;

@@ -180,7 +180,9 @@ impl Catalog {
     fn install(&self, snapshot: Arc<Snapshot>, arrival: Arrival) {
         let listeners = self.listeners.lock();
         let before = self.current();
-        if !snapshot.supersedes(&before) {
+        // A peer that has restarted passes on only the part that it has saved.
+        let is_partial = snapshot.version == before.version && !configured::has_records(&snapshot);
+        if is_partial || !snapshot.supersedes(&before) {
             return;
         }
         let update = Update { snapshot: &snapshot, edits: snapshot::diff(&before.entries, &snapshot.entries), arrival };

@@ -13,7 +13,7 @@ use corering_exec::errors::CommandError;
 use serde_json::Value;
 
 use super::proposer::LEADER_TIMEOUT;
-use super::{Arrival, POLL_INTERVAL, RETRY_INTERVAL, Snapshot, configured, follower};
+use super::{Arrival, POLL_INTERVAL, RETRY_INTERVAL, Snapshot, follower};
 use crate::health;
 use crate::node::Node;
 use crate::node_info::NodeInfo;
@@ -44,17 +44,10 @@ pub fn catch_up(node: &Node, other: &NodeInfo) -> io::Result<()> {
     let version = node.peers.peer(&other.key).rights_version;
     if node.catalog.await_version(version, COPY_AFTER).version < version {
         let mut stream = follower::connect_to(node, other.clone(), "copy")?;
-        if let Some(copy) = Snapshot::from_json(&read_long_message(&mut stream)?, &Snapshot::default()) {
-            node.catalog.install(Arc::new(copy), Arrival::Late);
-        }
+        let copy = Snapshot::from_json(&read_long_message(&mut stream)?, &Snapshot::default());
+        node.catalog.install(Arc::new(copy.ok_or(io::ErrorKind::InvalidData)?), Arrival::Late);
     }
     Ok(())
-}
-
-/// The reply for [`catch_up`]. The copy that a node has saved is not passed on, because it lacks the scripts.
-pub(super) fn copy(node: &Node) -> Value {
-    let current = node.catalog.current();
-    if configured::has_records(&current) { current.to_json(&Snapshot::default()) } else { Value::Null }
 }
 
 /// Waits until every group runs by this node's rights, or by later ones.
