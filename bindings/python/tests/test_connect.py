@@ -747,3 +747,11 @@ def test_a_repeated_upgrade_does_not_take_the_first_attempt_for_its_lost_share(s
         threading.Timer(0.3, server.process.send_signal, [signal.SIGCONT]).start()
         with pytest.raises(corering.NotHeldError):
             lock.upgrade()
+
+
+def test_overlapping_deadlines_end_with_their_blocks(server: Server) -> None:
+    with corering.connect(server.url) as db:
+        with contextlib.ExitStack() as later, corering.deadline(0.01):
+            later.enter_context(corering.deadline(0.01))
+        time.sleep(0.02)
+        assert db.incr(b"n") == 1

@@ -22,12 +22,17 @@ _CLEAN_UP_SECONDS = 1
 
 
 class _Deadline(threading.local):
-    at = math.inf
+    def __init__(self) -> None:
+        #: The ends of the open blocks. Those of coroutines and generators close in any order.
+        self.ends: list[float] = []
 
-    def set(self, at: float) -> None:
-        left = max(0.0, at - time.monotonic())
+    @property
+    def at(self) -> float:
+        return min(self.ends, default=math.inf)
+
+    def apply(self) -> None:
+        left = max(0.0, self.at - time.monotonic())
         check(lib.corering_set_deadline(lib.CORERING_WAIT_FOREVER if left == math.inf else math.ceil(left * 1000)))
-        self.at = at
 
 
 _deadline = _Deadline()
@@ -38,16 +43,18 @@ def deadline(within: Span) -> Iterator[None]:
     """Limits the total time of this thread's calls on connected and shared databases in a `with`
     block. An inner block cannot extend it. Coroutines share a thread, so they use `asyncio.wait_for`.
     """
-    outer = _deadline.at
-    _deadline.set(min(outer, time.monotonic() + seconds_of(within, "the deadline")))
+    ends, end = _deadline.ends, time.monotonic() + seconds_of(within, "the deadline")
+    ends.append(end)
     try:
+        _deadline.apply()
         yield
     finally:
-        _deadline.set(outer)
+        ends.remove(end)
+        _deadline.apply()
 
 
 def has_deadline() -> bool:
-    return _deadline.at != math.inf
+    return bool(_deadline.ends) and _deadline.at != math.inf
 
 
 def cleans_up(function: F) -> F:
