@@ -715,8 +715,8 @@ def test_a_wait_takes_nothing_once_its_revocation_is_acknowledged(server: Server
             server.command("ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all")
             with corering.connect(f"corering://app:pw@{server.address}") as db:
                 with admin.lock(name):
-                    waits = [pool.submit(db.queue(name).receive, timeout=30), pool.submit(db.lock(name).acquire)]
-                    until(lambda name=name: len(admin.lock_info(name)) == 2)
+                    waits: list[Any] = [pool.submit(db.queue(name).receive, timeout=30), pool.submit(db.lock(name).acquire)]
+                    until(lambda: any(lock.waiters for lock in admin.locks()))
                     server.command("ACL", *change)
                     admin.queue(name).send(b"secret")
                 assert all(isinstance(wait.exception(), corering.Error) for wait in waits)
