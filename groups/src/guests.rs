@@ -33,14 +33,16 @@ pub(crate) struct GuestRequests {
     waiting: Mutex<Option<Vec<Request>>>,
     /// Guests to ask about before the next regular check.
     ending: Mutex<Vec<SessionId>>,
+    /// The root group may have called these live, and they are not stored yet.
+    admitting: Mutex<Vec<SessionId>>,
     arrived: Event,
     pub waits: Mutex<WaitReports>,
 }
 
 impl Default for GuestRequests {
     fn default() -> GuestRequests {
-        let (ending, arrived, waits) = Default::default();
-        GuestRequests { waiting: Mutex::new(Some(Vec::new())), ending, arrived, waits }
+        let (ending, admitting, arrived, waits) = Default::default();
+        GuestRequests { waiting: Mutex::new(Some(Vec::new())), ending, admitting, arrived, waits }
     }
 }
 
@@ -60,6 +62,11 @@ impl Leader {
         self.guests.waiting.lock().as_mut().ok_or(crate::CallError::Unavailable)?.push((key, completer));
         self.guests.arrived.set();
         admitted.await?
+    }
+
+    /// Whether a session that has ended in the root group may still hold something here.
+    pub fn has_guest(&self, id: SessionId) -> bool {
+        self.guests.admitting.lock().contains(&id) || self.client.knows_session(id)
     }
 
     /// Asks the root group now whether a session has ended, if it is a guest here.
@@ -114,7 +121,9 @@ impl Groups {
                 }
             }
             if !wanted.is_empty() || !guests.is_empty() {
+                leader.guests.admitting.lock().extend(wanted.iter().map(|key| key.id));
                 let result = self.update_guests(&leader.client, wanted, guests, executor).await;
+                leader.guests.admitting.lock().clear();
                 waiters.into_iter().for_each(|waiter| waiter.complete(Ok(result.clone())));
             }
         }

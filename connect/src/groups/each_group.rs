@@ -74,12 +74,12 @@ impl Group {
             Query::AwaitSessionEnd { id } => {
                 self.leader.check_guest(id);
                 let ended = async {
-                    while client.knows_session(id) {
+                    while self.leader.has_guest(id) {
                         executor.sleep(END_POLL).await;
                     }
                     encoded(())
                 };
-                timeout(executor, self.groups.failover_timeout(), ended).await.unwrap_or(encoded(()))
+                timeout(executor, self.groups.failover_timeout(), ended).await.ok_or_else(unavailable)?
             }
         }
     }
@@ -132,8 +132,16 @@ impl Group {
     }
 
     /// Gives the groups a moment to release what an ended session holds.
-    pub(crate) async fn await_session_end(&self, id: SessionId, executor: &Rc<dyn Executor>) {
+    pub async fn await_session_end(&self, id: SessionId, executor: &Rc<dyn Executor>) {
         self.ask_once::<()>(&Query::AwaitSessionEnd { id }, executor).await;
+    }
+
+    /// Waits until no group accepts the guards or keys of a killed session, whose owner may still be running.
+    pub async fn confirm_session_end(&self, id: SessionId, executor: &Rc<dyn Executor>) -> Result<()> {
+        self.ask_all::<()>(Query::AwaitSessionEnd { id }, executor).await.map(drop).map_err(|error| {
+            let message = format!("the session has ended, but may still hold locks and keys in some groups: {error}");
+            Error::new(CORERING_ERROR_OUTCOME_UNKNOWN, message)
+        })
     }
 
     pub async fn fate(&self, id: TransactionId, executor: &Rc<dyn Executor>) -> Result<Fate> {

@@ -295,7 +295,14 @@ impl Session {
             Request::Prepared => encoded(group.prepared(executor).await?),
             Request::CommitPrepared { name } => encoded(group.commit_prepared(name, false, executor).await?),
             Request::RollbackPrepared { name } => encoded(group.rollback_prepared(name, executor).await?),
-            Request::Session { op: SessionOp::End { session: SessionKey { id, .. } } | SessionOp::Kill { id } } => {
+            Request::Session { op: SessionOp::Kill { id } } => {
+                let killed = self.execute_here(header, request).await;
+                if killed.as_ref().err().is_none_or(|error| error.status == CORERING_ERROR_NO_SESSION) {
+                    group.confirm_session_end(id, executor).await?;
+                }
+                killed
+            }
+            Request::Session { op: SessionOp::End { session: SessionKey { id, .. } } } => {
                 let ended = self.execute_here(header, request).await?;
                 group.await_session_end(id, executor).await;
                 Ok(ended)

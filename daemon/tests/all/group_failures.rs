@@ -197,3 +197,17 @@ fn a_node_that_restarts_without_a_root_quorum_serves_a_healthy_group() {
         std::fs::write(&node_file, &outdated).unwrap();
     }
 }
+
+#[test]
+fn a_session_holds_nothing_in_any_group_once_its_end_is_acknowledged() {
+    let cluster = two_groups(&[]);
+    let [mut holder, mut operator] = [0, 1].map(|node| Client::connect(cluster.port(node)));
+    for (end, words) in [("SESSION.KILL", 1), ("SESSION.CLOSE", 2)].repeat(4) {
+        let session = text(&holder.cmd("SESSION.OPEN TTL 600000"));
+        let grant = text(&holder.cmd("LOCK.ACQUIRE a"));
+        let guarded = format!("GUARD a {} SET a 1", grant.split(' ').next().unwrap());
+        expect(&mut holder, &format!("KEY.PUT b 1 => …\nEXISTS b => 1\n{guarded} => OK"));
+        operator.ok(&format!("{end} {}", Vec::from_iter(session.split(' ').take(words)).join(" ")));
+        expect(&mut holder, &format!("{guarded} => FENCED…\nEXISTS b => 0"));
+    }
+}

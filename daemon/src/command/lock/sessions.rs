@@ -11,6 +11,8 @@ use corering_engine::{Error, LockError, NewSession, SessionId, SessionInfo, Sess
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request, parse_i64};
 
+use crate::command::spanning::interactive::reply_to_failure;
+use crate::command::spanning::library::group_of;
 use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
 
@@ -190,6 +192,9 @@ fn close<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
         let key = parse_session_key(request.arg(1), request.arg(2))?;
         ignore_repetition(session, session.client().end_session(key).await)?;
         session.forget_lock_session(key.id);
+        if let Some(group) = group_of(session.shared()) {
+            group.await_session_end(key.id, &session.thread().executor).await;
+        }
         session.reply().ok();
         Ok(())
     })
@@ -197,7 +202,15 @@ fn close<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
 
 fn kill<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        ignore_repetition(session, session.client().kill_session(parse_session_id(request.arg(1))?).await)?;
+        let id = parse_session_id(request.arg(1))?;
+        let killed = session.client().kill_session(id).await;
+        if matches!(killed, Ok(()) | Err(Error::Lock(LockError::NoSession { .. })))
+            && session.client().slots().is_some()
+        {
+            let group = group_of(session.shared()).ok_or(Error::Closed)?;
+            group.confirm_session_end(id, &session.thread().executor).await.map_err(reply_to_failure)?;
+        }
+        ignore_repetition(session, killed)?;
         session.reply().ok();
         Ok(())
     })
