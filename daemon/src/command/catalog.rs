@@ -4,10 +4,12 @@
 //! Guards: a change is applied only if its author is still permitted by the latest catalog.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use corering_acl::Users;
-use corering_cluster::catalog::{Catalog, Edits, LocalChange, Outcome, SCRIPT, user_edits};
+use corering_cluster::catalog::{Catalog, Edits, LEADER_TIMEOUT, LocalChange, Outcome, only_adds_scripts, user_edits};
 use corering_exec::errors::CommandError;
+use corering_lua::functions::Functions;
 use corering_resp::Request;
 
 use super::own_thread::on_own_thread;
@@ -46,14 +48,38 @@ pub async fn commit<T>(
         }
         session.refresh_settings();
         let (edits, result) = build(session)?;
-        // A node that lacks a script says so, and clients load it again.
-        let adds_script = !edits.is_empty() && edits.keys().all(|key| key.starts_with(SCRIPT));
+        let adds_script = only_adds_scripts(&edits);
         if catalog.propose(base, edits).await? == Outcome::Applied {
             if !adds_script {
                 await_groups(session).await?;
             }
             return Ok(result);
         }
+    }
+}
+
+/// Whether a change that [`commit`] has failed is in effect at this node all the same.
+pub fn is_stored(error: &CommandError) -> bool {
+    error.as_bytes().starts_with(b"UNKNOWN ")
+}
+
+fn lacks_functions(session: &Session) -> bool {
+    session.cluster().is_some_and(|cluster| cluster.catalog().is_partial())
+}
+
+/// Reads the functions, unless this node lacks them.
+pub fn read_functions<T>(session: &Session, read: impl FnOnce(&Functions) -> T) -> Result<T, CommandError> {
+    const LACKS_FUNCTIONS: CommandError =
+        CommandError::fixed("CLUSTERDOWN this node has not received the cluster's functions from the leader yet");
+    let found = (!lacks_functions(session)).then(|| read(&session.scripts().functions));
+    found.filter(|_| !lacks_functions(session)).ok_or(LACKS_FUNCTIONS)
+}
+
+/// Gives a restarted node the time to receive the functions.
+pub async fn await_functions(session: &Session) {
+    let deadline_ms = session.monotonic_ms() + LEADER_TIMEOUT.as_millis() as u64;
+    while lacks_functions(session) && session.monotonic_ms() < deadline_ms {
+        session.thread().executor.sleep(Duration::from_millis(10)).await;
     }
 }
 

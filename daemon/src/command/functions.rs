@@ -133,9 +133,10 @@ async fn replace_libraries(
     request: Request<'_>,
     build: impl Fn(&Functions) -> Result<LibraryMap, String>,
 ) -> CommandResult {
+    catalog::await_functions(session).await;
     let plan = |session: &Session| {
-        let functions = &session.scripts().functions;
-        let (before, after) = (functions.libraries(), build(functions).map_err(command_error)?);
+        let (before, after) = catalog::read_functions(session, |functions| (functions.libraries(), build(functions)))?;
+        let after = after.map_err(command_error)?;
         let deleted = before.keys().filter(|name| !after.contains_key(*name)).map(|name| (key(LIBRARY, name), None));
         let written = after.iter().filter(|(name, library)| before.get(*name) != Some(library));
         let written = written.map(|(name, library)| (key(LIBRARY, name), Some(library.encode().into())));
@@ -289,7 +290,7 @@ fn flush<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
 // -- Inspection
 
 fn dump(session: &mut Session, _: Request<'_>) -> CommandResult {
-    let all = session.scripts().functions.libraries();
+    let all = catalog::read_functions(session, Functions::libraries)?;
     let dump = rdb::dump_functions(all.values().map(|library| library.source.as_slice()));
     session.reply().bulk(&dump);
     Ok(())
@@ -306,7 +307,7 @@ fn list(session: &mut Session, request: Request<'_>) -> CommandResult {
             return Err(CommandError::bytes([b"ERR Unknown argument ", word].concat()));
         }
     }
-    let all = session.scripts().functions.libraries();
+    let all = catalog::read_functions(session, Functions::libraries)?;
     let is_match = |name: &[u8]| pattern.is_none_or(|pattern| glob::matches_ignoring_case(pattern, name));
     let libraries: Vec<&Library> =
         all.values().map(|library| &**library).filter(|library| is_match(&library.name)).collect();
@@ -364,8 +365,8 @@ pub(super) fn prepare(
     request: Request<'_>,
     read_only: bool,
 ) -> Result<PreparedScript, CommandError> {
-    let (library, function) =
-        session.scripts().functions.find(request.arg(1)).ok_or_else(|| command_error("Function not found"))?;
+    let (library, function) = catalog::read_functions(session, |functions| functions.find(request.arg(1)))?
+        .ok_or_else(|| command_error("Function not found"))?;
     let key_count = parse_key_count(request)?;
     if read_only && !function.is_read_only() {
         return Err(command_error("Can not execute a script with write flag using *_ro command."));

@@ -74,9 +74,7 @@ impl Listener for Shared {
                 update.apply_to_users(users, &self.services.settings());
                 Ok::<(), Infallible>(())
             });
-            if update.arrival != Arrival::Late {
-                self.pauses_for_revoked_waits().for_each(std::thread::sleep);
-            }
+            self.pauses_for_revoked_waits().for_each(std::thread::sleep);
         }
         self.apply_scripts(update);
         // The first update also drops libraries that the catalog never had.

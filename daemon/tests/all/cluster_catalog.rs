@@ -173,3 +173,19 @@ fn removing_an_outdated_password_from_the_configuration_keeps_the_current_one() 
     connect(&cluster, 0, "current");
     assert!(Client::connect(cluster.port(0)).text("GET k").starts_with("NOAUTH"));
 }
+
+#[test]
+fn a_restarted_node_does_not_take_unknown_functions_for_none() {
+    let mut cluster = Cluster::new(&[]);
+    let library = "#!lua name=a\nredis.register_function('f', function() end)";
+    assert!(!connect(&cluster, cluster.leader(), "").call(&["FUNCTION", "LOAD", library]).is_error());
+    cluster.nodes.fill_with(|| None);
+    cluster.start(0, &[]);
+    let mut client = Client::connect(cluster.port(0));
+    crate::cluster_groups::expect(&mut client, "FUNCTION LIST => CLUSTERDOWN…\nFUNCTION DUMP => CLUSTERDOWN…");
+    std::thread::scope(|scope| {
+        scope.spawn(|| until("the flush succeeds", || !client.cmd("FUNCTION FLUSH").is_error()));
+        cluster.start(1, &[]);
+    });
+    crate::cluster_groups::expect(&mut client, "FCALL f 0 => ERR Function not found");
+}

@@ -479,7 +479,7 @@ fn the_status_of_one_group_names_a_node_with_another_number_of_replicas() {
 }
 
 #[test]
-fn a_change_of_users_or_settings_succeeds_only_if_every_group_has_it() {
+fn a_change_of_users_or_settings_or_a_kill_succeeds_only_if_every_group_has_it() {
     let mut cluster = first_node(&["--groups-per-node", "1"], &[], |_| ());
     (1..3).for_each(|node| join(&mut cluster, node, &[]));
     cluster.await_voters(3);
@@ -488,13 +488,18 @@ fn a_change_of_users_or_settings_succeeds_only_if_every_group_has_it() {
     let mut client = Client::connect(cluster.port(0));
     cluster.stop(3);
     until("a change needs only quorums", || !client.cmd("ACL SETUSER u on >word +@all ~*").is_error());
+    let session = text(&client.cmd("SESSION.OPEN TTL 600000"));
+    let kill = format!("SESSION.KILL {}", session.split(' ').next().unwrap());
     // The root group keeps its quorum, and some other group does not.
     cluster.stop(2);
     // The second changes nothing more.
-    for change in ["ACL DELUSER u", "ACL DELUSER u", "CONFIG SET maxmemory 1gb"] {
+    for change in ["ACL DELUSER u", "ACL DELUSER u", "CONFIG SET maxmemory 1gb loglevel warning"] {
         expect(&mut client, &format!("{change} => UNKNOWN the change is stored, but is not confirmed by node…"));
     }
+    expect(&mut client, "CONFIG GET loglevel => loglevel warning");
+    (0..2).for_each(|_| expect(&mut client, &format!("{kill} => UNKNOWN the session has ended, but…")));
     cluster.start(2, &[]);
+    until("the kill is confirmed", || text(&client.cmd(&kill)).starts_with("NOSESSION"));
     until("the change succeeds", || client.cmd("ACL DELUSER u") == Value::Integer(0));
     assert!(Client::connect(cluster.port(2)).cmd("AUTH u word").is_error());
 }

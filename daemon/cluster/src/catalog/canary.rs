@@ -10,6 +10,8 @@ pub enum Canary {
     IgnoreReceipt,
     /// A node accepts the older catalog of a deposed leader.
     InstallOlderVersion,
+    /// A node replaces its catalog with the part of the same version that a restarted peer has.
+    InstallPartialCopy,
     /// A node keeps the logins that it accepted while its catalog was out of date.
     KeepStaleLogins,
 }

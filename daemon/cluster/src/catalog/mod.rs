@@ -27,9 +27,9 @@ use corering_exec::exit::{self, Failure};
 use futures_channel::oneshot;
 use parking_lot::{Condvar, Mutex};
 
-pub use self::proposer::Outcome;
+pub use self::proposer::{LEADER_TIMEOUT, Outcome};
 pub use self::records::{Arrival, Update, setting_edits, user_edits};
-pub use self::snapshot::{Edits, Entries, LIBRARY, SCRIPT, SCRIPT_FLUSH, Snapshot, key};
+pub use self::snapshot::{Edits, Entries, LIBRARY, SCRIPT, SCRIPT_FLUSH, Snapshot, key, only_adds_scripts};
 use crate::join::cluster_id;
 use crate::node::Node;
 use crate::peers::PeerDirectory;
@@ -58,6 +58,8 @@ pub struct Catalog {
     current: Mutex<Arc<Snapshot>>,
     /// That of `current`, for readers that take no lock.
     version: AtomicU64,
+    /// True while any listener may have a partial snapshot.
+    is_partial: AtomicBool,
     changed: Condvar,
     is_following: AtomicBool,
     waiters: Mutex<Vec<(u64, oneshot::Sender<()>)>>,
@@ -92,6 +94,7 @@ impl Catalog {
         let catalog = Catalog {
             peers,
             version: AtomicU64::new(saved.version),
+            is_partial: AtomicBool::new(saved.is_partial()),
             current: Mutex::new(saved),
             changed: Condvar::new(),
             is_following: AtomicBool::new(false),
@@ -114,6 +117,11 @@ impl Catalog {
     /// dies, long before an election.
     pub fn is_following(&self) -> bool {
         self.is_following.load(Ordering::Relaxed)
+    }
+
+    /// Whether this node lacks the scripts and functions, as it does after a restart until it reaches a leader.
+    pub fn is_partial(&self) -> bool {
+        self.is_partial.load(Ordering::SeqCst)
     }
 
     pub fn current(&self) -> Arc<Snapshot> {
@@ -180,14 +188,14 @@ impl Catalog {
     fn install(&self, snapshot: Arc<Snapshot>, arrival: Arrival) {
         let listeners = self.listeners.lock();
         let before = self.current();
-        // A peer that has restarted passes on only the part that it has saved.
-        let is_partial = snapshot.version == before.version && !configured::has_records(&snapshot);
-        if is_partial || !snapshot.supersedes(&before) {
+        if !snapshot.supersedes(&before) {
             return;
         }
         let update = Update { snapshot: &snapshot, edits: snapshot::diff(&before.entries, &snapshot.entries), arrival };
+        self.is_partial.fetch_or(snapshot.is_partial(), Ordering::SeqCst);
         // `LiveAccess` comes last, because it may copy the state of a service at any time.
         listeners.iter().rev().filter_map(Weak::upgrade).for_each(|listener| listener.apply(&update));
+        self.is_partial.store(snapshot.is_partial(), Ordering::SeqCst);
         // After a restart, the leaders of data groups accept this node only with their `rights_version`.
         if update.touches_rights() || snapshot.rights_version != before.rights_version {
             self.peers.learn(|node| node.catalog = Arc::new(snapshot.rights_only()));

@@ -17,7 +17,7 @@ use crate::node::Node;
 use crate::protocol::{read_message, write_message};
 
 /// How long a change waits for a leader.
-pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+pub const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const NOT_APPLIED: CommandError =
     CommandError::fixed("CLUSTERDOWN the cluster has no leader that accepts the change; nothing was changed");
 const UNKNOWN: CommandError = CommandError::fixed("ERR the leader was lost; the outcome of the change is unknown");

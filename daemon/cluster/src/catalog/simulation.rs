@@ -1,7 +1,7 @@
 //! A seeded simulation of the catalog's rules, with real snapshots, users and logins.
 //!
 //! Consensus is a list of committed versions. Messages are lost, duplicated and reordered, nodes
-//! restart, and the leader changes at any moment.
+//! restart and copy from each other, and the leader changes at any moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -22,6 +22,7 @@ const NAMES: [&[u8]; 2] = [b"ann", b"bob"];
 #[derive(Clone)]
 enum Message {
     Update { to: usize, snapshot: Snapshot },
+    Copy { to: usize, snapshot: Snapshot },
     Proposal(Proposal),
     Request { version: u64, user: Vec<u8>, is_stale_login: bool },
 }
@@ -90,7 +91,11 @@ impl World {
                 self.nodes[at].install(&self.committed, Arrival::Late);
             }
             3..13 => self.propose(at, name, step),
-            13..21 => self.network.push(Message::Update { to: at, snapshot: self.committed.clone() }),
+            13..19 => self.network.push(Message::Update { to: at, snapshot: self.committed.clone() }),
+            19..21 => {
+                let snapshot = self.nodes[self.random.usize(..NODES)].snapshot.clone();
+                self.network.push(Message::Copy { to: at, snapshot });
+            }
             21..31 => self.log_in(at, name),
             31..45 => {
                 let node = &self.nodes[at];
@@ -145,13 +150,11 @@ impl World {
 
     fn deliver(&mut self, message: Message) -> Verdict {
         match message {
-            Message::Update { to, snapshot } => {
-                let node = &mut self.nodes[to];
-                let before = node.snapshot.version;
-                node.install(&snapshot, if before < self.acknowledged { Arrival::Late } else { Arrival::InTime });
-                ensure(node.snapshot.version >= before, "a node returned to older users")?;
-                let intended = self.history[&node.snapshot.version].to_text();
-                ensure(node.accounts.users().to_text() == intended, "a change was computed from outdated users")
+            Message::Update { to, snapshot } if self.nodes[to].snapshot.version >= self.acknowledged => {
+                self.install(to, &snapshot, Arrival::InTime)
+            }
+            Message::Update { to, snapshot } | Message::Copy { to, snapshot } => {
+                self.install(to, &snapshot, Arrival::Late)
             }
             Message::Proposal(proposal) => self.decide(&proposal),
             Message::Request { version, .. } if !self.nodes[self.leader].snapshot.admits(version) => Ok(()),
@@ -162,6 +165,17 @@ impl World {
                 ensure(!is_stale_login, "a request ran after a login by a revoked password")
             }
         }
+    }
+
+    fn install(&mut self, at: usize, snapshot: &Snapshot, arrival: Arrival) -> Verdict {
+        let node = &mut self.nodes[at];
+        let before = node.snapshot.clone();
+        node.install(snapshot, arrival);
+        let after = &node.snapshot;
+        ensure(after.version >= before.version.max(snapshot.version), "a node returned to older users")?;
+        ensure(after.version > before.version || after.entries.len() >= before.entries.len(), "a node lost entries")?;
+        let intended = self.history[&after.version].to_text();
+        ensure(node.accounts.users().to_text() == intended, "a change was computed from outdated users")
     }
 
     fn decide(&mut self, proposal: &Proposal) -> Verdict {
@@ -186,7 +200,9 @@ impl World {
 
 /// Returns the number of requests that ran.
 fn run(seed: u64) -> Result<u64, &'static str> {
-    let first = Snapshot { version: 1, rights_version: 1, entries: to_entries(&default_users(), &Settings::default()) };
+    let mut first =
+        Snapshot { version: 1, rights_version: 1, entries: to_entries(&default_users(), &Settings::default()) };
+    first.apply(super::configured::initial(0, &first.entries));
     let mut world = World {
         random: fastrand::Rng::with_seed(seed),
         nodes: std::array::from_fn(|_| SimNode::start(&first)),
@@ -199,6 +215,7 @@ fn run(seed: u64) -> Result<u64, &'static str> {
         applied: BTreeSet::new(),
         served: 0,
     };
+    world.nodes[0].install(&world.committed, Arrival::Late);
     (0..STEPS).try_for_each(|step| world.step(step)).map(|()| world.served)
 }
 
@@ -216,6 +233,7 @@ fn each_planted_bug_is_found() {
         (Canary::IgnoreProposalBase, "a change was computed from outdated users"),
         (Canary::IgnoreReceipt, "a command would run again after it was applied"),
         (Canary::InstallOlderVersion, "a node returned to older users"),
+        (Canary::InstallPartialCopy, "a node lost entries"),
         (Canary::KeepStaleLogins, "a request ran after a login by a revoked password"),
     ] {
         PLANTED.set(Some(canary));

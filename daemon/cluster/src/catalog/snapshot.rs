@@ -83,7 +83,15 @@ impl Snapshot {
     /// Whether a node may replace `current` with this snapshot. A deposed leader sends old ones. An
     /// equal version completes a [saved](Snapshot::rights_only) one.
     pub(super) fn supersedes(&self, current: &Snapshot) -> bool {
-        self.version >= current.version.max(1) || planted(Canary::InstallOlderVersion)
+        if self.version == current.version {
+            return self.version > 0 && (!self.is_partial() || planted(Canary::InstallPartialCopy));
+        }
+        self.version > current.version || planted(Canary::InstallOlderVersion)
+    }
+
+    /// Whether it has [only the rights](Snapshot::rights_only), so that its scripts and functions are unknown.
+    pub(super) fn is_partial(&self) -> bool {
+        self.version > 0 && !super::configured::has_records(self)
     }
 
     pub(super) fn decide(&self, proposal: &Proposal) -> Decision {
@@ -104,8 +112,7 @@ impl Snapshot {
             next.entries.retain(|key, _| !key.starts_with(SCRIPT));
             next.entries.insert(SCRIPT_FLUSH.into(), next.version.to_le_bytes().into());
         }
-        // Adding a script is idempotent and invalidates no other request.
-        if !proposal.edits.keys().all(|key| key.starts_with(SCRIPT)) {
+        if !only_adds_scripts(&proposal.edits) {
             next.rights_version = next.version;
             next.entries.insert(receipt, id);
         } else if next.with_prefix(SCRIPT).map(|(_, source)| source.len()).sum::<usize>() > SCRIPT_BYTES_MAX {
@@ -142,6 +149,11 @@ impl Snapshot {
         snapshot.apply(edits_from_json(&value["edits"])?);
         Some(snapshot)
     }
+}
+
+/// Such a change is idempotent and invalidates no other request: a node that lacks a script says so.
+pub fn only_adds_scripts(edits: &Edits) -> bool {
+    !edits.is_empty() && edits.keys().all(|key| key.starts_with(SCRIPT))
 }
 
 /// The edits that turn `before` into `after`.

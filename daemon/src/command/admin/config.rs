@@ -112,8 +112,10 @@ fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Co
         };
         let (cluster_wide, local): (Vec<_>, Vec<_>) =
             changes.into_iter().partition(|(setting, _)| setting.is_cluster_wide());
-        if !cluster_wide.is_empty() {
-            set_cluster_wide(session, request, &cluster_wide).await?;
+        let confirmed =
+            if cluster_wide.is_empty() { Ok(()) } else { set_cluster_wide(session, request, &cluster_wide).await };
+        if confirmed.as_ref().is_err_and(|error| !catalog::is_stored(error)) {
+            return confirmed;
         }
         let shared = session.shared();
         if let Some(tls) = tls {
@@ -122,8 +124,7 @@ fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Co
         shared.change_settings(|current| with_changes(current, &local));
         shared.levels.set(shared.services.settings().log_level);
         session.refresh_settings();
-        session.reply().ok();
-        Ok(())
+        confirmed.map(|()| session.reply().ok())
     })
 }
 

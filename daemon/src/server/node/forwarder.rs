@@ -39,7 +39,7 @@ use crate::server::admin::{NO_LEADER, STATUS_WAIT_MAX};
 const OTHERS_INTERVAL: Duration = Duration::from_millis(100);
 
 const LACKS_CATALOG: &str =
-    "CLUSTERDOWN this node lacks the latest users and settings, which only the root group's leader can send it";
+    "CLUSTERDOWN this node lacks the latest users and settings, and no other node has sent them yet";
 
 /// The connection's session at another node.
 struct RemoteSession {
