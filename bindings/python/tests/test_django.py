@@ -19,7 +19,7 @@ from corering.django import CoreringCache
 from django.core.cache import CacheHandler, CacheKeyWarning
 from django.core.exceptions import ImproperlyConfigured
 
-from .backends import Server
+from .backends import Server, tool
 from .conftest import SMALL
 
 
@@ -222,3 +222,17 @@ def test_each_alias_of_a_server_has_its_own_user(server: Server) -> None:
         for refused in lambda: reader.set("k", 2), lambda: wrong.get("k"):
             with pytest.raises(corering.DeniedError):
                 refused()
+
+
+def test_a_replaced_cluster_is_an_error_or_a_miss(server: Server) -> None:
+    tool("cluster", "start", "--url", f"redis://{server.address}")
+    strict, cache = CoreringCache(server.url, {}), CoreringCache(server.url, {"OPTIONS": {"ignore_errors": True}})
+    with corering.deadline(60):
+        strict.set("k", 1)
+    server.close()
+    server.start()
+    with pytest.raises(corering.WrongStateError):
+        strict.get("k")
+    assert cache.get("k", 5) == 5
+    with contextlib.suppress(corering.Error):
+        cache.database.close()

@@ -34,6 +34,7 @@ from .errors import (
     InvalidArgumentError,
     LockedError,
     OutcomeUnknownError,
+    WrongStateError,
 )
 from .keyspaces import Keyspace
 from .messages import logger
@@ -205,10 +206,10 @@ class CoreringCache(BaseCache):  # type: ignore[misc]
 
     @contextlib.contextmanager
     def _calling(self) -> Iterator[None]:
-        """With `ignore_errors`, ends the block if the server does not answer. The code after it returns a miss."""
+        """With `ignore_errors`, ends the block if the database is out of reach. The code after it returns a miss."""
         try:
             yield
-        except (DisconnectedError, OutcomeUnknownError) as cause:
+        except (DisconnectedError, OutcomeUnknownError, WrongStateError) as cause:
             if not self._options["ignore_errors"]:
                 raise
             logger.warning("a call of the Django cache failed: %s", cause)
