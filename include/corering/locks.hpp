@@ -7,6 +7,7 @@
 #endif
 
 #include <algorithm>
+#include <atomic>
 #include <condition_variable>
 #include <map>
 #include <memory>
@@ -97,13 +98,14 @@ public:
             found->second.upgrading = true;
         }
     }
-    void upgraded(std::uint64_t number, std::uint64_t token, status lost) {
+    void upgraded(std::uint64_t number, std::uint64_t token) {
         const std::lock_guard<std::mutex> held(mutex_);
         const auto found = leases_.find(number);
         if (number != of_session && found != leases_.end()) {
             found->second.upgrading = false;
-            found->second.token = token;
-            found->second.lost = lost;
+            if (std::exchange(found->second.token, token) != token) {
+                found->second.lost = CORERING_OK;
+            }
             changed_.notify_all();
         }
     }
@@ -259,7 +261,7 @@ public:
     lock(lock &&other) noexcept
         : db_(std::exchange(other.db_, nullptr)), session_(other.session_), name_(other.name_),
           grant_(other.grant_), options_(other.options_), renewals_(std::move(other.renewals_)), number_(other.number_),
-          process_(other.process_) {}
+          process_(other.process_), share_lost_(other.share_lost_.load()) {}
     lock &operator=(lock &&other) noexcept {
         if (this != &other) {
             release_quietly();
@@ -271,6 +273,7 @@ public:
             renewals_ = std::move(other.renewals_);
             number_ = other.number_;
             process_ = other.process_;
+            share_lost_ = other.share_lost_.load();
         }
         return *this;
     }
@@ -287,7 +290,12 @@ public:
     std::uint32_t count() const noexcept { return grant_.count; }
     /// The error with which renewing the lock or its session failed; OK if there was none. A loss
     /// is detected with a delay.
-    status lost() const noexcept { return renewals_ ? renewals_->lost(number_) : CORERING_OK; }
+    status lost() const noexcept {
+        if (share_lost_) {
+            return CORERING_ERROR_NOT_HELD;
+        }
+        return renewals_ ? renewals_->lost(number_) : CORERING_OK;
+    }
     /// For `write_options::guards`. It borrows the name, whose address is stable when the lock
     /// moves.
     corering_guard guard() const noexcept { return corering_guard{name_->data(), name_->size(), grant_.token}; }
@@ -325,6 +333,9 @@ public:
     /// CORERING_ERROR_NOT_HELD means that the shared hold was lost: others may have held the lock
     /// since, and it is not held now.
     result<done> try_upgrade(std::optional<milliseconds> wait = std::nullopt) {
+        if (share_lost_) {
+            return lose_share();
+        }
         lock_options options = options_;
         options.mode = CORERING_LOCK_EXCLUSIVE;
         options.wait = wait;
@@ -335,20 +346,18 @@ public:
         }
         status code = corering_lock_acquire(db_, &session_, name_->data(), name_->size(), &raw, &upgraded);
         if (is_renewed()) {
-            const bool share_lost = code >= 0 && upgraded.count < 2;
-            renewals_->upgraded(number_, code >= 0 ? upgraded.token : grant_.token,
-                              share_lost ? status(CORERING_ERROR_NOT_HELD) : status(CORERING_OK));
+            renewals_->upgraded(number_, code >= 0 ? upgraded.token : grant_.token);
         }
         if (code >= 0) {
+            share_lost_ = upgraded.count < 2;
             // The shared hold and the grant are one hold with a count of two, so release it once.
             // If the shared hold was lost, this releases the lock.
             grant_.token = upgraded.token;
             code = corering_lock_release(db_, &session_, name_->data(), name_->size(), grant_.token, &raw,
                                          &grant_.count, nullptr);
             // The grant's count may include an earlier request with an unknown outcome, which was undone since.
-            if (code >= 0 && (upgraded.count < 2 || grant_.count == 0)) {
-                return failure{CORERING_ERROR_NOT_HELD,
-                               "the shared lock was lost before the upgrade and is not held; acquire it again"};
+            if (code >= 0 && (share_lost_ || grant_.count == 0)) {
+                return lose_share();
             }
         }
         return detail::check(code);
@@ -363,6 +372,12 @@ private:
     friend class completion_queue;
 
     bool is_renewed() const noexcept { return renewals_ && !renewals_->is_inherited(); }
+
+    failure lose_share() {
+        share_lost_ = true;
+        stop_renewal();
+        return failure{CORERING_ERROR_NOT_HELD, "the shared lock was lost before the upgrade and is not held; acquire it again"};
+    }
 
     void release_quietly() noexcept {
         if (db_ != nullptr && process_ == detail::process_id()) {
@@ -389,6 +404,7 @@ private:
     std::shared_ptr<detail::roster> renewals_;
     std::uint64_t number_ = 0;
     int process_ = detail::process_id();
+    std::atomic<bool> share_lost_{false};
 };
 
 /// Options for a write that takes effect only while `held` is held.

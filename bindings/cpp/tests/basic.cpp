@@ -311,7 +311,7 @@ void locks_keep_their_options(corering::db &db) {
     }
     const auto why = thrown([&] { lost.upgrade(milliseconds(5000)); });
     CHECK(why.code == CORERING_ERROR_NOT_HELD && why.message.find("lost") != std::string::npos);
-    CHECK(db.lock_info("options").empty());
+    CHECK(db.lock_info("options").empty() && lost.lost() == CORERING_ERROR_NOT_HELD);
     CHECK(b.acquire("options", lock_options().waiting(milliseconds(0))).token() > lost.token());
     CHECK(thrown([&] { lost.unlock(); }).code == CORERING_ERROR_NOT_HELD);
 

@@ -657,3 +657,18 @@ with corering.open(sys.argv[1], shards=1) as db:
     assert [session.label for session in db.sessions()] == [b"label"] * 30
 """
     subprocess.run([sys.executable, "-c", program, tmp_path / "db"], env={**os.environ, "MALLOC_PERTURB_": "165"}, check=True)
+
+
+def test_an_inner_downgrade_and_upgrade_keep_the_outer_hold(db: corering.Database) -> None:
+    with db.lock("a") as outer:
+        with db.lock("a") as inner:
+            inner.downgrade()
+            inner.upgrade()
+        db.put(b"k", b"v", guard=outer)
+    assert db.lock_info("a") == []
+
+
+def test_a_session_forgets_the_locks_that_a_program_drops(db: corering.Database) -> None:
+    with db.session() as session:
+        assert all(session.lock(mode, mode=mode, lease=1).acquire() for mode in ("shared", "exclusive"))
+        assert not session._holds

@@ -15,13 +15,15 @@ if TYPE_CHECKING:
 class Hold:
     """One session's hold on a lock, through one `Lock` object."""
 
-    __slots__ = ("__weakref__", "count", "is_superseded", "lost", "name", "session", "token", "upgrading")
+    __slots__ = ("__weakref__", "count", "is_superseded", "lost", "name", "session", "token", "upgrading", "was_shared")
 
     def __init__(self, session: Session, name: bytes) -> None:
         self.session, self.name = session, name
         self.token = 0
         self.count = 0
         self.upgrading = False
+        #: Only then can an upgrade replace its token.
+        self.was_shared = False
         #: It was lost, and the session has acquired the lock again.
         self.is_superseded = False
         self.lost: Optional[Error] = None
@@ -45,7 +47,7 @@ class Upgrade:
                 hold.token = max(hold.token, token)
             elif token > hold.token:
                 hold.is_superseded = True
-                hold.session._forget_share(hold)
+                hold.session._forget_hold(hold.name, hold)
 
     def __exit__(self, *_: object) -> None:
         for hold in self.holds:

@@ -86,8 +86,8 @@ class Session:
         self._closed = False
         #: Losses that were fetched, but not returned because a signal handler raised.
         self._undelivered_losses: list[Loss] = []
-        #: The holds that are or were shared, by name.
-        self._shares: dict[bytes, list[weakref.ref[Hold]]] = {}
+        #: Its holds, by name.
+        self._holds: dict[bytes, list[weakref.ref[Hold]]] = {}
         # Bookkeeping of the session pool, `Parties`.
         self.uses, self.thread_bound, self.permits = 0, False, set[bytes]()
         if keep_alive:
@@ -155,25 +155,33 @@ class Session:
                 self._undelivered_losses.append(loss or Loss(bytes(ffi.buffer(raw.name, raw.name_len)), int(raw.token)))
             raise
 
-    def _note_share(self, hold: Hold) -> None:
+    def _note_hold(self, hold: Hold) -> None:
+        name = hold.name
+        # A program may drop a lock with a lease, and never release it.
+        reference = weakref.ref(hold, lambda _: self._forget_hold(name))
         with self._home.keep_alive_thread.lock:
-            self._forget_share(hold)
-            self._shares.setdefault(hold.name, []).append(weakref.ref(hold))
+            self._forget_hold(name, hold)
+            self._holds.setdefault(name, []).append(reference)
 
-    def _forget_share(self, hold: Hold) -> None:
+    def _forget_hold(self, name: bytes, hold: Optional[Hold] = None) -> None:
         with self._home.keep_alive_thread.lock:
-            if others := [it for it in self._shares.pop(hold.name, ()) if it() not in (hold, None)]:
-                self._shares[hold.name] = others
+            if others := [it for it in self._holds.get(name, ()) if it() not in (hold, None)]:
+                self._holds[name] = others
+            else:
+                self._holds.pop(name, None)
+
+    def _holds_on(self, name: bytes) -> list[Hold]:
+        with self._home.keep_alive_thread.lock:
+            return [hold for it in self._holds.get(name, ()) if (hold := it())]
 
     def _upgrade_of(self, name: bytes) -> Upgrade:
-        with self._home.keep_alive_thread.lock:
-            return Upgrade([hold for it in self._shares.get(name, ()) if (hold := it())])
+        return Upgrade([hold for hold in self._holds_on(name) if hold.was_shared])
 
     def _request_grant(self, name: bytes, options: Any, grant: Any) -> None:
         """Acquires a lock. `grant` has a token if it was granted, even if a signal handler raised
         afterwards.
         """
-        if name not in self._shares:
+        if name not in self._holds:
             return self._await_grant(name, options, grant)
         with self._upgrade_of(name) as upgrade:
             try:
@@ -406,8 +414,8 @@ class Lock:
                 self._holds.append(hold)
             hold.token, hold.lost, hold.is_superseded = token, None, False
             hold.count += 1
-        if self._options.mode == lib.CORERING_LOCK_SHARED:
-            session._note_share(hold)
+            hold.was_shared |= self._options.mode == lib.CORERING_LOCK_SHARED
+        session._note_hold(hold)
         if self.ttl:
             session._keep_alive.hold(hold, self.ttl)
 
@@ -419,8 +427,7 @@ class Lock:
         if hold.count > 0:
             return False
         self._holds.remove(hold)
-        if self.name in hold.session._shares:
-            hold.session._forget_share(hold)
+        hold.session._forget_hold(self.name, hold)
         hold.session._keep_alive.untrack(hold)
         return True
 
@@ -528,7 +535,8 @@ class Lock:
         check(
             lib.corering_lock_downgrade(session._db, session._key, name, len(name), hold.token, self._options, ffi.NULL)
         )
-        session._note_share(hold)
+        for other in session._holds_on(name):
+            other.was_shared |= other.token == hold.token
 
     def upgrade(self, timeout: Optional[Span] = None) -> None:
         """Upgrades from shared to exclusive, which gives the lock a new token.
@@ -553,7 +561,7 @@ class Lock:
     def _upgradable(self) -> Hold:
         """The hold, unless the session has a later one, which the engine would upgrade in its place."""
         hold = self._held()
-        if hold.is_superseded or any(other.token > hold.token for other in hold.session._upgrade_of(self.name).holds):
+        if hold.is_superseded or any(other.token > hold.token for other in hold.session._holds_on(self.name)):
             raise error(lib.CORERING_ERROR_NOT_HELD, _SHARE_LOST)
         return hold
 
