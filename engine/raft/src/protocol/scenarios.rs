@@ -1,4 +1,6 @@
-//! Schedules that random walks rarely reach. Messages and writes take no time.
+//! Schedules that random walks rarely reach. By default, messages and writes take no time.
+
+use std::collections::VecDeque;
 
 use corering_base::canary::plant;
 
@@ -14,6 +16,27 @@ struct Group {
     up: &'static [u64],
     /// If set, only this replica's timers run.
     ticking: Option<u64>,
+    slow_link: Option<SlowLink>,
+}
+
+/// Delays the entries from replica 1 to replica 3.
+struct SlowLink {
+    entry_time: u64,
+    /// With their times of arrival.
+    queue: VecDeque<(u64, Message)>,
+}
+
+impl SlowLink {
+    fn carry(&mut self, now: u64, messages: &mut Vec<(ReplicaId, u64, Message)>) {
+        messages.retain(|(_, to, message)| {
+            let (3, Message::AppendEntries { entries, .. }) = (to, message) else { return true };
+            let free_at = self.queue.back().map_or(now, |(at, _)| *at);
+            self.queue.push_back((free_at + entries.len() as u64 * self.entry_time, message.clone()));
+            false
+        });
+        let arrived = self.queue.partition_point(|(at, _)| *at <= now);
+        messages.extend(self.queue.drain(..arrived).map(|(_, message)| (ReplicaId(1), 3, message)));
+    }
 }
 
 fn timeouts() -> Timeouts {
@@ -47,6 +70,7 @@ impl Group {
             now: 0,
             up,
             ticking: None,
+            slow_link: None,
         }
     }
 
@@ -92,6 +116,7 @@ impl Group {
             messages.extend(replica.take_messages().into_iter().map(|(to, message)| (ReplicaId(*id), to.0, message)));
         }
         messages.retain(|(_, to, _)| up.contains(to));
+        self.slow_link.iter_mut().for_each(|link| link.carry(now, &mut messages));
         let count = messages.len();
         messages.into_iter().for_each(|(from, to, message)| self.at(to).step(now, from, message));
         count
@@ -154,6 +179,20 @@ fn a_follower_catches_up_however_much_was_sent_while_it_was_down() {
                 assert!(took <= timeouts().resend + timeouts().heartbeat_interval, "{algorithm}: {count} of {len}");
             }
         }
+    }
+}
+
+#[test]
+fn a_slow_link_carries_few_copies_of_entries() {
+    const ENTRIES: u64 = 600;
+    for (algorithm, entry_time) in Algorithm::ALL.into_iter().flat_map(|it| [(it, 2 * MS), (it, 6 * MS)]) {
+        let mut group = Group::elected(algorithm);
+        group.up = &[1, 2];
+        let last = (0..ENTRIES).map(|_| group.commit(data(20_000))).max().unwrap();
+        let deadline = group.now + ENTRIES * entry_time * 3 / 2;
+        (group.up, group.slow_link) = (&[1, 2, 3], Some(SlowLink { entry_time, queue: VecDeque::new() }));
+        group.run_until(|group| group.at(3).log().contains(last));
+        assert!(group.now <= deadline, "{algorithm}: {} ms late", (group.now - deadline) / MS);
     }
 }
 

@@ -146,6 +146,13 @@ impl Paxos {
             self.state.send(id, Message::AppendEntries { term, prev: last, commit_index, entries: Vec::new() });
             return;
         }
+        // On a slow link, copies would delay the originals. The reply to an empty message shows whether those are lost.
+        let sent = LogIndex(peer.next_index.0 - 1);
+        if let Some(sent_term) = self.state.log.term_at(sent).filter(|_| !peer.is_probing) {
+            peer.resend_at = now + peer.resend_timeout;
+            let prev = LogId { term: sent_term, index: sent };
+            return self.state.send(id, Message::AppendEntries { term, prev, commit_index, entries: Vec::new() });
+        }
         // If its match index is unknown, probing from the last entry reveals the most.
         let next_index =
             if peer.match_index > LogIndex::ZERO { peer.match_index.next() } else { peer.next_index.min(last.index) };
@@ -176,6 +183,10 @@ impl Paxos {
     pub(super) fn on_append_accepted(&mut self, now: u64, from: ReplicaId, through: LogIndex) {
         let resend_timeout = self.state.timeouts.resend;
         let Some(peer) = self.progress(from) else { return };
+        if peer.is_probing && !peer.needs_snapshot && through <= peer.match_index {
+            // The reply to a copy must not cause a copy of the next message.
+            return;
+        }
         if through > peer.match_index || peer.is_probing {
             (peer.resend_at, peer.resend_timeout) = (now + resend_timeout, resend_timeout);
         }
