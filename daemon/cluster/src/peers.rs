@@ -10,7 +10,7 @@
 use std::collections::HashMap;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
@@ -100,6 +100,8 @@ pub struct PeerDirectory {
     /// A thread waits for `directory`, to save `identity`.
     is_save_queued: AtomicBool,
     has_failed_save: AtomicBool,
+    /// The `rights_version` with which this node would restart.
+    pub(crate) saved_rights_version: AtomicU64,
     resolver: Resolver,
     /// This node's description, if it differs from the member list's.
     own_info: Mutex<Option<NodeInfo>>,
@@ -119,6 +121,7 @@ impl PeerDirectory {
             access,
             group: OnceLock::new(),
             first_secret: identity.secret,
+            saved_rights_version: AtomicU64::new(identity.catalog.rights_version),
             identity: Mutex::new(identity),
             directory: Mutex::new(directory),
             is_save_queued: AtomicBool::new(false),
@@ -310,6 +313,9 @@ impl PeerDirectory {
             peers.is_save_queued.store(false, Ordering::SeqCst);
             let identity = peers.identity.lock().clone();
             let result = identity.save(&mut directory);
+            if result.is_ok() {
+                peers.saved_rights_version.store(identity.catalog.rights_version, Ordering::SeqCst);
+            }
             if let (false, Err(failure)) = (peers.has_failed_save.swap(result.is_err(), Ordering::SeqCst), result) {
                 tracing::warn!("{UNSAVED}: {failure}");
             }

@@ -125,6 +125,17 @@ fn an_edited_configuration_applies_when_all_nodes_have_it() {
 }
 
 #[test]
+fn an_edited_configuration_applies_when_the_last_node_without_it_is_removed() {
+    let mut cluster = Cluster::new(&["--user", "old on"]);
+    cluster.flags = &["--user", "new on"];
+    (0..2).for_each(|at| drop(restart(&mut cluster, at, &[])));
+    cluster.move_leader_to(0);
+    assert_eq!(users(&mut connect(&cluster, 0, "")), "default old");
+    cluster.admin("remove", 2);
+    until("the edit applies", || users(&mut connect(&cluster, 0, "")) == "default new");
+}
+
+#[test]
 fn a_saved_acl_file_does_not_bring_back_a_deleted_user_until_it_is_loaded() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let flags = ["--aclfile", file.path().to_str().unwrap()];

@@ -211,3 +211,14 @@ fn a_session_holds_nothing_in_any_group_once_its_end_is_acknowledged() {
         expect(&mut holder, &format!("{guarded} => FENCED…\nEXISTS b => 0"));
     }
 }
+
+#[test]
+fn a_change_of_users_counts_only_the_nodes_that_have_saved_it() {
+    let cluster = two_groups(&[]);
+    let obstacles = [0, 1].map(|node| cluster.dir(node).join("node.new"));
+    obstacles.iter().for_each(|path| until("no save is running", || std::fs::create_dir(path).is_ok()));
+    let mut client = Client::connect(cluster.port(0));
+    expect(&mut client, "ACL SETUSER u => UNKNOWN the change is stored, but is not confirmed by node…");
+    obstacles.iter().for_each(|path| std::fs::remove_dir(path).unwrap());
+    until("the saves are repeated", || !client.cmd("ACL SETUSER u").is_error());
+}

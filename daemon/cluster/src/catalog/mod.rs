@@ -225,10 +225,13 @@ impl Catalog {
         self.peers.node_id_by_key(&self.peers.tls.fingerprint).map(|node| node.0)
     }
 
+    fn other_numbers(&self) -> Vec<u16> {
+        self.peers.others().iter().filter_map(|(node, _)| Some(node.as_ref()?.0)).collect()
+    }
+
     fn configuration_edits(&self, base: &Snapshot, users: &Users, cause: configured::Cause) -> Option<Edits> {
         let entries = records::to_entries(users, &self.peers.access.configured.settings);
-        let others: Vec<u16> = self.peers.others().iter().filter_map(|(node, _)| Some(node.as_ref()?.0)).collect();
-        Some(configured::merge(base, self.own_number()?, &others, &entries, cause))
+        Some(configured::merge(base, self.own_number()?, &self.other_numbers(), &entries, cause))
     }
 
     /// The users and cluster settings with which this process was started.

@@ -18,6 +18,8 @@ use crate::protocol::{read_message, write_message};
 
 /// How long a change waits for a leader.
 pub const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How soon the leader applies an edit that a removed node had held up.
+const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
 const NOT_APPLIED: CommandError =
     CommandError::fixed("CLUSTERDOWN the cluster has no leader that accepts the change; nothing was changed");
 const UNKNOWN: CommandError = CommandError::fixed("ERR the leader was lost; the outcome of the change is unknown");
@@ -78,8 +80,11 @@ pub(super) fn run(node: &Node, jobs: &mpsc::Receiver<Job>) {
     let (mut is_reported, mut last_success) = (false, Instant::now());
     loop {
         is_reported = is_reported || report_configuration(node);
-        let job = if is_reported { jobs.recv().ok() } else { jobs.recv_timeout(5 * RETRY_INTERVAL).ok() };
-        if let Some(Job { base, edits, submitted_at, reply }) = job {
+        if is_reported {
+            apply_agreed_edits(node);
+        }
+        let job = jobs.recv_timeout(if is_reported { MEMBERS_INTERVAL } else { 5 * RETRY_INTERVAL });
+        if let Ok(Job { base, edits, submitted_at, reply }) = job {
             // Time in the queue counts only while the cluster makes no progress.
             let result = propose(node, base, edits, submitted_at.max(last_success) + LEADER_TIMEOUT);
             if result.is_ok() {
@@ -116,6 +121,20 @@ fn report_configuration(node: &Node) -> bool {
         );
     }
     true
+}
+
+/// The last node without an edit may be removed instead of restarted.
+fn apply_agreed_edits(node: &Node) {
+    let (catalog, base) = (&node.catalog, node.catalog.current());
+    if configured::has_pending_edits(&base)
+        && let Some(own) = node.client().and(catalog.own_number())
+    {
+        let edits = configured::agreed_edits(&base, own, &catalog.other_numbers());
+        if !edits.is_empty() {
+            // The next round repeats it.
+            let _ = propose(node, base.version, edits, Instant::now() + MEMBERS_INTERVAL);
+        }
+    }
 }
 
 fn propose(node: &Node, base: u64, edits: Edits, deadline: Instant) -> Result<Outcome, CommandError> {

@@ -1,11 +1,12 @@
 //! With several groups, a node can lead one without reaching the root group's leader. So nodes pass the
 //! catalog on to each other, and their health checks spread who has which rights.
 //!
-//! Guards: a change succeeds only once the leader and a quorum of every group have it.
+//! Guards: a change succeeds only once the leader and a quorum of every group have saved it.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use corering_engine::runtime::peers::NodeId;
@@ -23,11 +24,16 @@ use crate::protocol::read_long_message;
 /// The leader's own update usually arrives within this time, and disconnects nobody.
 const COPY_AFTER: Duration = POLL_INTERVAL.saturating_mul(2);
 
+/// What this node both runs by and would restart with.
+fn own_version(node: &Node) -> u64 {
+    node.catalog.current().rights_version.min(node.peers.saved_rights_version.load(Ordering::SeqCst))
+}
+
 /// The `rights_version` that each member is known to have reached.
 pub fn known_versions(node: &Node) -> BTreeMap<u16, u64> {
     let of_peer =
         |(number, info): (Option<NodeId>, NodeInfo)| Some((number?.0, node.peers.peer(&info.key).rights_version));
-    let own = node.catalog.own_number().map(|own| (own, node.catalog.current().rights_version));
+    let own = node.catalog.own_number().map(|own| (own, own_version(node)));
     node.peers.others().into_iter().filter_map(of_peer).chain(own).collect()
 }
 
@@ -59,7 +65,8 @@ pub fn await_groups(node: &Node) -> Result<(), CommandError> {
     let unasked = health::nodes_where(node, |peer| is_behind(&peer) && peer.unreachable.is_none());
     health::check_nodes(node, |number| number.is_some_and(|number| unasked.contains(&number)));
     loop {
-        let (view, behind) = (node.groups.view(), health::nodes_where(node, |peer| is_behind(&peer)));
+        let (view, mut behind) = (node.groups.view(), health::nodes_where(node, |peer| is_behind(&peer)));
+        behind.extend(node.catalog.own_number().filter(|_| own_version(node) < version).map(NodeId));
         let is_enforced = view.slot_map().gaps().next().is_none()
             && view.groups.values().all(|group| {
                 let voters = &group.members.voters;
