@@ -6,6 +6,8 @@
 #error "include <corering.hpp>"
 #endif
 
+#include <set>
+
 namespace corering {
 
 /// What a get sees in a cluster; see `corering_read_level`.
@@ -34,32 +36,45 @@ struct connect_options {
 };
 
 /// While it exists, limits the total time of this thread's calls on connected and shared databases.
-/// An inner deadline cannot extend an outer one.
+/// An inner deadline cannot extend an outer one. It must be destroyed on the same thread.
 class deadline {
 public:
-    explicit deadline(lifetime within) noexcept : outer_(current()) {
-        const auto longest = milliseconds(std::chrono::hours(24 * 365 * 100));
-        set(std::min(outer_, clock::now() + std::clamp<milliseconds>(within, milliseconds(0), longest)));
+    explicit deadline(lifetime within) noexcept
+        : end_(clock::now() + std::clamp<milliseconds>(within, milliseconds(0), std::chrono::hours(24 * 365 * 100))) {
+        if (current() == nullptr) {
+            current() = new ends();
+        }
+        current()->emplace(end_, this);
+        apply();
     }
-    ~deadline() { set(outer_); }
+    ~deadline() {
+        if (current() != nullptr && current()->erase({end_, this}) != 0) {
+            apply();
+        }
+    }
     deadline(const deadline &) = delete;
     deadline &operator=(const deadline &) = delete;
 
 private:
     using clock = std::chrono::steady_clock;
+    using ends = std::set<std::pair<clock::time_point, const deadline *>>;
 
-    static clock::time_point &current() noexcept {
-        static thread_local clock::time_point at = clock::time_point::max();
-        return at;
+    /* The thread's deadlines, which end in any order. A plain pointer stays usable in static destructors. */
+    static ends *&current() noexcept {
+        static thread_local ends *all = nullptr;
+        return all;
     }
-    static void set(clock::time_point at) noexcept {
-        current() = at;
-        const auto left = std::max(milliseconds(0), std::chrono::ceil<milliseconds>(at - clock::now()));
-        (void)corering_set_deadline(at == clock::time_point::max() ? CORERING_WAIT_FOREVER
-                                                                   : static_cast<std::uint64_t>(left.count()));
+    static void apply() noexcept {
+        if (current()->empty()) {
+            delete std::exchange(current(), nullptr);
+            (void)corering_set_deadline(CORERING_WAIT_FOREVER);
+        } else {
+            const auto left = std::chrono::ceil<milliseconds>(current()->begin()->first - clock::now());
+            (void)corering_set_deadline(static_cast<std::uint64_t>(std::max(milliseconds(0), left).count()));
+        }
     }
 
-    clock::time_point outer_;
+    clock::time_point end_;
 };
 
 } // namespace corering

@@ -12,6 +12,7 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <set>
 #include <thread>
 
 namespace corering {
@@ -84,8 +85,27 @@ public:
         changed_.notify_all();
         return last_;
     }
-    void stop_renewal(std::uint64_t number) {
+    /* Records a lock object, by the address of its name, until `forget`. */
+    void granted(const std::string &name, const corering_grant &grant) {
         const std::lock_guard<std::mutex> held(mutex_);
+        holders &all = holders_[name];
+        all.objects.insert(&name);
+        if (grant.count < 2) {
+            all.first_token = std::max(all.first_token, grant.token);
+        }
+    }
+    /* Whether the session has begun a later hold, which the engine would upgrade in its place. */
+    bool is_superseded(const std::string &name, std::uint64_t token) const {
+        const std::lock_guard<std::mutex> held(mutex_);
+        const auto found = holders_.find(name);
+        return found != holders_.end() && found->second.first_token > token;
+    }
+    void forget(const std::string &name, std::uint64_t number) {
+        const std::lock_guard<std::mutex> held(mutex_);
+        const auto found = holders_.find(name);
+        if (found != holders_.end() && found->second.objects.erase(&name) != 0 && found->second.objects.empty()) {
+            holders_.erase(found);
+        }
         if (number != of_session) {
             leases_.erase(number);
         }
@@ -161,6 +181,12 @@ public:
 private:
     static constexpr std::uint64_t of_session = 0;
 
+    struct holders {
+        std::set<const std::string *> objects{};
+        /* Of the session's latest hold. */
+        std::uint64_t first_token = 0;
+    };
+
     struct lease {
         std::string name;
         std::uint64_t token;
@@ -229,6 +255,7 @@ private:
     mutable std::mutex mutex_{};
     std::condition_variable changed_{};
     std::map<std::uint64_t, lease> leases_{};
+    std::map<std::string, holders> holders_{};
     std::uint64_t last_ = of_session;
     bool stopped_ = false;
     /* Whether a renewal may be waiting for its turn or its reply. */
@@ -254,8 +281,11 @@ public:
          std::shared_ptr<detail::roster> roster = nullptr)
         : db_(db), session_(session), name_(std::make_shared<const std::string>(name)), grant_(grant), options_(options),
           renewals_(std::move(roster)) {
-        if (options_.ttl.count() > 0 && is_renewed()) {
-            number_ = renewals_->hold(name, grant.token, options_.ttl);
+        if (is_renewed()) {
+            renewals_->granted(*name_, grant);
+            if (options_.ttl.count() > 0) {
+                number_ = renewals_->hold(name, grant.token, options_.ttl);
+            }
         }
     }
     lock(lock &&other) noexcept
@@ -333,7 +363,7 @@ public:
     /// CORERING_ERROR_NOT_HELD means that the shared hold was lost: others may have held the lock
     /// since, and it is not held now.
     result<done> try_upgrade(std::optional<milliseconds> wait = std::nullopt) {
-        if (share_lost_) {
+        if (share_lost_ || (owns() && is_renewed() && renewals_->is_superseded(*name_, grant_.token))) {
             return lose_share();
         }
         lock_options options = options_;
@@ -390,7 +420,7 @@ private:
 
     void stop_renewal() noexcept {
         if (is_renewed()) {
-            renewals_->stop_renewal(number_);
+            renewals_->forget(*name_, number_);
         }
     }
 

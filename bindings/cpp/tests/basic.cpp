@@ -110,8 +110,11 @@ void failures(corering::db &db, const std::string &dir) {
     CHECK(db.try_put("k2", "v").ok());
     CHECK(corering::db::try_connect("unix://" + dir + "/none").error().code == CORERING_ERROR_DISCONNECTED);
     if (!backend_is("directory")) {
-        const corering::deadline passed(std::chrono::seconds(0)), inner(std::chrono::hours(1));
+        std::optional<corering::deadline> passed(std::chrono::seconds(0)), inner(std::chrono::hours(1));
         CHECK(db.try_put("k2", "late").error().code == CORERING_ERROR_DISCONNECTED);
+        passed.reset();
+        inner.reset();
+        CHECK(db.try_put("k2", "v").ok());
         return;
     }
     auto locked = corering::db::try_open(dir + "/cpp", small());
@@ -305,10 +308,13 @@ void locks_keep_their_options(corering::db &db) {
     }
     // An expired shared lock cannot be upgraded, and the attempt leaves no state behind.
     leased.lease = milliseconds(20);
-    auto lost = a.acquire("options", leased);
-    while (!db.lock_info("options").empty()) {
+    auto lost = a.acquire("options", leased), superseded = a.acquire("superseded", leased);
+    while (!db.lock_info("options").empty() || !db.lock_info("superseded").empty()) {
         std::this_thread::yield();
     }
+    auto later = a.acquire("superseded", lock_options::shared());
+    CHECK(thrown([&] { superseded.upgrade(); }).code == CORERING_ERROR_NOT_HELD);
+    later.upgrade();
     const auto why = thrown([&] { lost.upgrade(milliseconds(5000)); });
     CHECK(why.code == CORERING_ERROR_NOT_HELD && why.message.find("lost") != std::string::npos);
     CHECK(db.lock_info("options").empty() && lost.lost() == CORERING_ERROR_NOT_HELD);

@@ -672,3 +672,15 @@ def test_a_session_forgets_the_locks_that_a_program_drops(db: corering.Database)
     with db.session() as session:
         assert all(session.lock(mode, mode=mode, lease=1).acquire() for mode in ("shared", "exclusive"))
         assert not session._holds
+
+
+@pytest.mark.parametrize("mode", ["shared", "exclusive"])
+def test_an_inner_block_does_not_revive_a_lost_lock(db: corering.Database, mode: str) -> None:
+    with db.lock("a", mode=mode, lease=0.05) as outer:
+        eventually(lambda: db.lock_info("a") == [])
+        inner = db.lock("a") if mode == "shared" else outer
+        with pytest.raises(corering.NotHeldError, match="outer"), inner:
+            pass
+        assert db.lock_info("a") == []
+    with inner:
+        assert inner.held

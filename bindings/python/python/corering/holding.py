@@ -15,18 +15,24 @@ if TYPE_CHECKING:
 class Hold:
     """One session's hold on a lock, through one `Lock` object."""
 
-    __slots__ = ("__weakref__", "count", "is_superseded", "lost", "name", "session", "token", "upgrading", "was_shared")
+    __slots__ = ("__weakref__", "block", "count", "is_superseded", "lost", "name", "session", "token", "upgrading", "was_shared")
 
     def __init__(self, session: Session, name: bytes) -> None:
         self.session, self.name = session, name
         self.token = 0
         self.count = 0
+        #: The thread and the count, if it has an entry in `Blocks`.
+        self.block: Optional[tuple[int, int]] = None
         self.upgrading = False
         #: Only then can an upgrade replace its token.
         self.was_shared = False
         #: It was lost, and the session has acquired the lock again.
         self.is_superseded = False
         self.lost: Optional[Error] = None
+
+
+#: The hold of the outermost open `with` block, by thread and lock name.
+Blocks = dict[tuple[int, bytes], Hold]
 
 
 class Upgrade:
@@ -73,6 +79,7 @@ class Parties:
     def reset(self) -> None:
         """Forgets all sessions without ending them."""
         self._local = threading.local()
+        self._blocks: Blocks = {}
         #: Strong references, so that a lock that was acquired and forgotten stays held.
         self._all: set[Session] = set()
         self._idle: list[Session] = []

@@ -24,7 +24,7 @@ from .errors import (
     check,
     error,
 )
-from .holding import Hold, Parties, Upgrade
+from .holding import Blocks, Hold, Parties, Upgrade
 from .home import Home
 from .keeping import KeepAlive
 from .looking import LockEntry as LockEntry
@@ -88,6 +88,7 @@ class Session:
         self._undelivered_losses: list[Loss] = []
         #: Its holds, by name.
         self._holds: dict[bytes, list[weakref.ref[Hold]]] = {}
+        self._blocks: Blocks = {}
         # Bookkeeping of the session pool, `Parties`.
         self.uses, self.thread_bound, self.permits = 0, False, set[bytes]()
         if keep_alive:
@@ -406,7 +407,7 @@ class Lock:
         """Records a grant that its session obtained by other means."""
         self._enter(self.session, token)
 
-    def _enter(self, session: Session, token: int) -> None:
+    def _enter(self, session: Session, token: int) -> Hold:
         with self._mutex:
             hold = next((hold for hold in self._holds if hold.session is session), None)
             if hold is None:
@@ -418,12 +419,29 @@ class Lock:
         session._note_hold(hold)
         if self.ttl:
             session._keep_alive.hold(hold, self.ttl)
+        return hold
+
+    def _enter_block(self, session: Session, token: int) -> None:
+        """A block that re-enters or upgrades an outer one relies on what that has read."""
+        blocks, thread = self._session_source._blocks, threading.get_ident()
+        outer = blocks.get((thread, self.name))
+        is_exclusive = self._options.mode == lib.CORERING_LOCK_EXCLUSIVE
+        if outer and outer.token != token and (outer in self._holds or (outer.was_shared and is_exclusive)):
+            raise error(lib.CORERING_ERROR_NOT_HELD, "the lock was lost in the outer `with` block")
+        hold = self._enter(session, token)
+        with self._mutex:
+            if outer is None and hold.block is None and hold.count:
+                hold.block = thread, hold.count
+                blocks[thread, self.name] = hold
 
     def _decrement_hold(self, hold: Hold) -> bool:
         """Decrements the hold count, and returns true if it reached zero. Renewal stops before the
         release, because a renewal after it would count as a loss.
         """
         hold.count -= 1
+        if hold.block and hold.count < hold.block[1]:
+            self._session_source._blocks.pop((hold.block[0], self.name), None)
+            hold.block = None
         if hold.count > 0:
             return False
         self._holds.remove(hold)
@@ -451,6 +469,9 @@ class Lock:
 
     def take(self, wait_ms: int) -> None:
         """Like `acquire`, but raises on failure."""
+        self._take(wait_ms, is_block=False)
+
+    def _take(self, wait_ms: int, is_block: bool) -> None:
         is_semaphore = self._options.mode == lib.CORERING_LOCK_SEMAPHORE
         parties = self._session_source if isinstance(self._session_source, Parties) else None
         if parties is None:
@@ -464,7 +485,11 @@ class Lock:
         before = sum(hold.count for hold in self._holds if hold.session is session)
         try:
             session._request_grant(self.name, self._options_with_wait(wait_ms), grant)
-            self._enter(session, int(grant.token))
+            # Each acquire of a pool's semaphore is a hold of its own.
+            if is_block and not (is_semaphore and parties):
+                self._enter_block(session, int(grant.token))
+            else:
+                self._enter(session, int(grant.token))
         except BaseException:
             # A signal handler may have raised after the grant. A lock that the caller never got
             # must not stay held.
@@ -596,7 +621,7 @@ class Lock:
             session._keep_alive.hold(hold, self.ttl)
 
     def __enter__(self) -> Lock:
-        self.take(self.wait_ms(None, None))
+        self._take(self.wait_ms(None, None), is_block=True)
         return self
 
     def __exit__(self, *_: object) -> None:
