@@ -133,7 +133,8 @@ impl Group {
 
     /// Gives the groups a moment to release what an ended session holds.
     pub async fn await_session_end(&self, id: SessionId, executor: &Rc<dyn Executor>) {
-        self.ask_once::<()>(&Query::AwaitSessionEnd { id }, executor).await;
+        let query = Query::AwaitSessionEnd { id };
+        timeout(&**executor, self.groups.failover_timeout(), self.ask_once::<()>(&query, executor)).await;
     }
 
     /// Waits until no group accepts the guards or keys of a killed session, whose owner may still be running.
