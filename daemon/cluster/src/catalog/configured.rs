@@ -28,7 +28,7 @@ pub enum Cause {
 struct PendingEdit {
     /// In its configuration, before the edit.
     former: Option<Bytes>,
-    /// The cluster's value at the restart.
+    /// The cluster's value at the restart. It reveals the commands of older releases, which cancel no edit.
     replaces: Option<Bytes>,
 }
 
@@ -83,6 +83,17 @@ pub fn merge(snapshot: &Snapshot, node: u16, others: &[u16], configured: &Entrie
     }
     next.apply(agreed_edits(&next, node, others));
     diff(&snapshot.entries, &next.entries)
+}
+
+/// Adds to a command's edits the cancellation of the pending edits that it overtakes, except deletions of users.
+pub fn cancel_overtaken(snapshot: &Snapshot, edits: &mut Edits) {
+    for (node_and_name, _) in snapshot.with_prefix(EDITED) {
+        let name = node_and_name.get(size_of::<u16>()..).unwrap_or_default();
+        let deletes_user = name.starts_with(USER) && !snapshot.entries.contains_key(&key(CONFIGURED, node_and_name));
+        if !deletes_user && edits.get(name).is_some_and(|value| value.as_ref() != snapshot.entries.get(name)) {
+            edits.insert(key(EDITED, node_and_name), None);
+        }
+    }
 }
 
 pub fn has_pending_edits(snapshot: &Snapshot) -> bool {
@@ -164,7 +175,9 @@ mod tests {
             let (node, value) = (u16::from(who - b'0'), (what != b'-').then(|| Bytes::from([what])));
             members.retain(|member| *member != node);
             if who == b'=' {
-                snapshot.apply([(name.clone(), value)].into());
+                let mut edits = [(name.clone(), value)].into();
+                cancel_overtaken(&snapshot, &mut edits);
+                snapshot.apply(edits);
             } else if what != b'!' {
                 let mut configured = Entries::from([(key(USER, b"default"), [].into())]);
                 configured.extend(value.map(|value| (name.clone(), value)));
@@ -190,6 +203,9 @@ mod tests {
             ("0b 1b 2! 0a 1a", 'a'),
             // A later command stands, unless the edit deletes the user or a restart repeats it.
             ("0b 1b =- 2! 0b 1b", '-'),
+            ("0b 1b =c =a 2!", 'a'),
+            ("0b 1b =a 2!", 'b'),
+            ("0b =c 1b 2!", 'b'),
             ("0- 1- =c 2!", '-'),
             ("0b 1b =c 2b", 'b'),
             // Neither a join nor an undone mistake is an edit.

@@ -210,7 +210,8 @@ impl Catalog {
     }
 
     /// Asks the leader to apply edits that were admitted and computed at version `base`.
-    pub async fn propose(&self, base: u64, edits: Edits) -> Result<Outcome, CommandError> {
+    pub async fn propose(&self, base: u64, mut edits: Edits) -> Result<Outcome, CommandError> {
+        configured::cancel_overtaken(&self.current(), &mut edits);
         proposer::submit(&self.jobs, base, edits).await
     }
 
