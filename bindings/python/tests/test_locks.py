@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import signal
 import subprocess
@@ -676,11 +677,13 @@ def test_a_session_forgets_the_locks_that_a_program_drops(db: corering.Database)
 
 @pytest.mark.parametrize("mode", ["shared", "exclusive"])
 def test_an_inner_block_does_not_revive_a_lost_lock(db: corering.Database, mode: str) -> None:
-    with db.lock("a", mode=mode, lease=0.05) as outer:
-        eventually(lambda: db.lock_info("a") == [])
-        inner = db.lock("a") if mode == "shared" else outer
-        with pytest.raises(corering.NotHeldError, match="outer"), inner:
-            pass
-        assert db.lock_info("a") == []
+    with contextlib.ExitStack() as stack:
+        for _ in range(2):
+            outer = stack.enter_context(db.lock("a", mode=mode, lease=0.05))
+            eventually(lambda: db.lock_info("a") == [])
+            inner = db.lock("a") if mode == "shared" else outer
+            with pytest.raises(corering.NotHeldError, match="outer"), inner:
+                pass
+            assert db.lock_info("a") == []
     with inner:
         assert inner.held

@@ -31,8 +31,8 @@ class Hold:
         self.lost: Optional[Error] = None
 
 
-#: The hold of the outermost open `with` block, by thread and lock name.
-Blocks = dict[tuple[int, bytes], Hold]
+#: The holds of the open `with` blocks, by thread and lock name.
+Blocks = dict[tuple[int, bytes], list[Hold]]
 
 
 class Upgrade:

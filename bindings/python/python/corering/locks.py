@@ -424,15 +424,23 @@ class Lock:
     def _enter_block(self, session: Session, token: int) -> None:
         """A block that re-enters or upgrades an outer one relies on what that has read."""
         blocks, thread = self._session_source._blocks, threading.get_ident()
-        outer = blocks.get((thread, self.name))
         is_exclusive = self._options.mode == lib.CORERING_LOCK_EXCLUSIVE
-        if outer and outer.token != token and (outer in self._holds or (outer.was_shared and is_exclusive)):
-            raise error(lib.CORERING_ERROR_NOT_HELD, "the lock was lost in the outer `with` block")
+        around = blocks.get((thread, self.name), [])
+        for outer in [hold for block in around for hold in (block, *self._holds) if hold.session is block.session]:
+            if outer.token != token and (outer in self._holds or (outer.was_shared and is_exclusive)):
+                raise error(lib.CORERING_ERROR_NOT_HELD, "the lock was lost in the outer `with` block")
         hold = self._enter(session, token)
-        with self._mutex:
-            if outer is None and hold.block is None and hold.count:
+        with self._mutex, session._home.keep_alive_thread.lock:
+            if hold.block is None and hold.count:
                 hold.block = thread, hold.count
-                blocks[thread, self.name] = hold
+                blocks.setdefault((thread, self.name), []).append(hold)
+
+    def _leave_block(self, hold: Hold, thread: int) -> None:
+        blocks, key = self._session_source._blocks, (thread, self.name)
+        with hold.session._home.keep_alive_thread.lock:
+            blocks[key], hold.block = [other for other in blocks.get(key, ()) if other is not hold], None
+            if not blocks[key]:
+                del blocks[key]
 
     def _decrement_hold(self, hold: Hold) -> bool:
         """Decrements the hold count, and returns true if it reached zero. Renewal stops before the
@@ -440,8 +448,7 @@ class Lock:
         """
         hold.count -= 1
         if hold.block and hold.count < hold.block[1]:
-            self._session_source._blocks.pop((hold.block[0], self.name), None)
-            hold.block = None
+            self._leave_block(hold, hold.block[0])
         if hold.count > 0:
             return False
         self._holds.remove(hold)
