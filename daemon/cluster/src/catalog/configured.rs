@@ -14,16 +14,14 @@ use super::snapshot::{Bytes, Edits, Entries, Snapshot, USER, diff, key};
 const CONFIGURED: &[u8] = b"catalog/configured/";
 /// Likewise. The value is a [`PendingEdit`].
 const EDITED: &[u8] = b"catalog/edited/";
-/// Likewise, without a value: the node's record is from another node's `ACL LOAD`, and its own file may differ.
-const ASSUMED: &[u8] = b"catalog/assumed/";
 /// In place of a node's number: the last value that all nodes had in common.
 const ALL_NODES: u16 = u16::MAX;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
     Start,
-    AclSave,
-    AclLoad,
+    /// `ACL SAVE` or `ACL LOAD` has made the file equal to the catalog.
+    AclFile,
 }
 
 /// A node has restarted with another value for a user or a setting, which not all nodes have yet.
@@ -76,24 +74,10 @@ pub fn initial(node: u16, configured: &Entries) -> Edits {
 pub fn merge(snapshot: &Snapshot, node: u16, others: &[u16], configured: &Entries, cause: Cause) -> Edits {
     let (before, common, mut next) = (recorded(snapshot, node), recorded(snapshot, ALL_NODES), snapshot.clone());
     next.apply(record(snapshot, node, configured));
-    let assumed = |node: u16, name: &[u8]| key(ASSUMED, &key(&node.to_be_bytes(), name));
-    next.apply(snapshot.with_prefix(&assumed(node, b"")).map(|(name, _)| (assumed(node, name), None)).collect());
-    let reported =
-        Vec::from_iter(others.iter().filter(|other| snapshot.with_prefix(&prefix(**other)).next().is_some()));
     for (name, value) in diff(&before, configured) {
-        // The edit is in effect, so taking it back is an edit too, for which all nodes must restart.
-        if cause == Cause::AclLoad && name.starts_with(USER) {
-            next.apply([(key(&prefix(ALL_NODES), &name), value.clone())].into());
-            for other in &reported {
-                let record = key(&prefix(**other), &name);
-                if snapshot.entries.get(&record) != value.as_ref() {
-                    next.apply([(record, value.clone()), (assumed(**other, &name), Some([].into()))].into());
-                }
-            }
-        }
-        let was_known = !before.is_empty() && !snapshot.entries.contains_key(&assumed(node, &name));
         let former = PendingEdit::find(snapshot, node, &name).map_or(before.get(&name).cloned(), |edit| edit.former);
-        let is_edit = cause == Cause::Start && was_known && value != former && value.as_ref() != common.get(&name);
+        let is_edit =
+            cause == Cause::Start && !before.is_empty() && value != former && value.as_ref() != common.get(&name);
         let edit = is_edit.then(|| PendingEdit { former, replaces: snapshot.entries.get(&name).cloned() }.encode());
         next.apply([(PendingEdit::key(node, &name), edit)].into());
     }
@@ -184,13 +168,11 @@ mod tests {
 
     /// Runs steps on three nodes that all began with the user `u` as `a`, and returns the cluster's `u`.
     /// `1b` starts node 1 with `u` as `b`, and `1-` without it. `1!` removes the node. `=b` is a command.
-    /// `1B` loads an ACL file with `b` at node 1.
     fn user_after(steps: &str) -> char {
         let (name, mut members, mut snapshot) = (key(USER, b"u"), vec![0, 1, 2], Snapshot::default());
         for step in ["=a", "0a", "1a", "2a"].into_iter().chain(steps.split(' ')) {
             let [who, what] = *step.as_bytes() else { panic!("{step}") };
-            let (node, value) =
-                (u16::from(who - b'0'), (what != b'-').then(|| Bytes::from([what.to_ascii_lowercase()])));
+            let (node, value) = (u16::from(who - b'0'), (what != b'-').then(|| Bytes::from([what])));
             members.retain(|member| *member != node);
             if who == b'=' {
                 let mut edits = [(name.clone(), value)].into();
@@ -199,11 +181,7 @@ mod tests {
             } else if what != b'!' {
                 let mut configured = Entries::from([(key(USER, b"default"), [].into())]);
                 configured.extend(value.map(|value| (name.clone(), value)));
-                let cause = if what.is_ascii_uppercase() { Cause::AclLoad } else { Cause::Start };
-                snapshot.apply(merge(&snapshot, node, &members, &configured, cause));
-                if cause == Cause::AclLoad {
-                    snapshot.entries.extend(configured);
-                }
+                snapshot.apply(merge(&snapshot, node, &members, &configured, Cause::Start));
                 members.push(node);
             }
             snapshot.apply(agreed_edits(&snapshot, members[0], &members[1..]));
@@ -230,14 +208,6 @@ mod tests {
             ("0b =c 1b 2!", 'b'),
             ("0- 1- =c 2!", '-'),
             ("0b 1b =c 2b", 'b'),
-            // A loaded edit applies once, and only all nodes take it back.
-            ("1B =- 0b 1b 2b", '-'),
-            ("1B 1a 0a", 'b'),
-            ("1B 1a 0a 2a", 'a'),
-            ("1B 0a 2a 1b", 'b'),
-            ("1B 0a 2a 1!", 'b'),
-            ("1B 0b 2b 1! 0a 2a", 'a'),
-            ("0b 1b 0B =- 2!", '-'),
             // Neither a join nor an undone mistake is an edit.
             ("3- 4- 0! 1! 2! 3- 4-", 'a'),
             ("3- 3b 3- 0! 1! 2!", 'a'),

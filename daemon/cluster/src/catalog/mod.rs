@@ -27,7 +27,6 @@ use corering_exec::exit::{self, Failure};
 use futures_channel::oneshot;
 use parking_lot::{Condvar, Mutex};
 
-pub use self::configured::Cause;
 pub use self::proposer::{LEADER_TIMEOUT, Outcome};
 pub use self::records::{Arrival, Update, setting_edits, user_edits};
 pub use self::snapshot::{Edits, Entries, LIBRARY, SCRIPT, SCRIPT_FLUSH, Snapshot, key, only_adds_scripts};
@@ -218,8 +217,8 @@ impl Catalog {
 
     /// The edits that record the content of this node's ACL file, so that the next start does not
     /// take it for an operator's edit.
-    pub fn acl_file_edits(&self, users: &Users, cause: Cause) -> Edits {
-        self.configuration_edits(&self.current(), users, cause).unwrap_or_default()
+    pub fn acl_file_edits(&self, users: &Users) -> Edits {
+        self.configuration_edits(&self.current(), users, configured::Cause::AclFile).unwrap_or_default()
     }
 
     /// `None` until this node finds itself in the member list.
@@ -231,7 +230,7 @@ impl Catalog {
         self.peers.others().iter().filter_map(|(node, _)| Some(node.as_ref()?.0)).collect()
     }
 
-    fn configuration_edits(&self, base: &Snapshot, users: &Users, cause: Cause) -> Option<Edits> {
+    fn configuration_edits(&self, base: &Snapshot, users: &Users, cause: configured::Cause) -> Option<Edits> {
         let entries = records::to_entries(users, &self.peers.access.configured.settings);
         Some(configured::merge(base, self.own_number()?, &self.other_numbers(), &entries, cause))
     }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use corering_acl as acl;
 use corering_acl::{Selector, Users};
-use corering_cluster::catalog::Cause;
 use corering_engine::runtime::LocalFuture;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request};
@@ -298,7 +297,7 @@ fn load<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
             Scope::Cluster(catalog) => {
                 let build = |session: &Session| {
                     let (mut edits, ()) = catalog::plan_users(session, replace)?;
-                    edits.extend(catalog.acl_file_edits(&loaded, Cause::AclLoad));
+                    edits.extend(catalog.acl_file_edits(&loaded));
                     Ok((edits, ()))
                 };
                 catalog::commit(session, request, &catalog, build).await?;
@@ -321,8 +320,7 @@ fn save<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
             return Err(FAILED);
         }
         if let Scope::Cluster(catalog) = catalog::scope(session) {
-            catalog::commit(session, request, &catalog, |_| Ok((catalog.acl_file_edits(&saved, Cause::AclSave), ())))
-                .await?;
+            catalog::commit(session, request, &catalog, |_| Ok((catalog.acl_file_edits(&saved), ()))).await?;
         }
         session.reply().ok();
         Ok(())
