@@ -407,7 +407,7 @@ class Lock:
         """Records a grant that its session obtained by other means."""
         self._enter(self.session, token)
 
-    def _enter(self, session: Session, token: int) -> Hold:
+    def _enter(self, session: Session, token: int) -> None:
         with self._mutex:
             hold = next((hold for hold in self._holds if hold.session is session), None)
             if hold is None:
@@ -419,7 +419,6 @@ class Lock:
         session._note_hold(hold)
         if self.ttl:
             session._keep_alive.hold(hold, self.ttl)
-        return hold
 
     def _enter_block(self, session: Session, token: int) -> None:
         """A block that re-enters or upgrades an outer one relies on what that has read."""
@@ -429,9 +428,10 @@ class Lock:
         for outer in [hold for block in around for hold in (block, *self._holds) if hold.session is block.session]:
             if outer.token != token and (outer in self._holds or (outer.was_shared and is_exclusive)):
                 raise error(lib.CORERING_ERROR_NOT_HELD, "the lock was lost in the outer `with` block")
-        hold = self._enter(session, token)
+        self._enter(session, token)
         with self._mutex, session._home.keep_alive_thread.lock:
-            if hold.block is None and hold.count:
+            hold = next((hold for hold in self._holds if hold.session is session), None)
+            if hold is not None and hold.block is None:
                 hold.block = thread, hold.count
                 blocks.setdefault((thread, self.name), []).append(hold)
 
