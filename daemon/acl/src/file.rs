@@ -23,6 +23,24 @@ impl fmt::Display for LoadError {
     }
 }
 
+/// The content of an ACL file. The users that it defines also depend on the settings.
+#[derive(PartialEq, Eq)]
+pub struct AclFile {
+    name: String,
+    text: Vec<u8>,
+}
+
+impl AclFile {
+    pub fn new(path: &Path, text: Vec<u8>) -> AclFile {
+        AclFile { name: redacted_path(path), text }
+    }
+
+    pub fn read(path: &Path) -> Result<AclFile, String> {
+        let failed = |error| format!("Error loading ACLs, opening file '{}': {error}", redacted_path(path));
+        Ok(AclFile::new(path, std::fs::read(path).map_err(failed)?))
+    }
+}
+
 impl Users {
     /// Serializes the users in the ACL file format.
     pub fn to_text(&self) -> Vec<u8> {
@@ -47,12 +65,9 @@ impl Users {
         if errors.is_empty() { Ok(users.finish_load(self)) } else { Err(LoadError(errors)) }
     }
 
-    /// Reads an ACL file and parses it with [`read`](Users::read).
-    pub fn read_file(&self, path: &Path) -> Result<Users, String> {
-        let name = redacted_path(path);
-        let text =
-            std::fs::read(path).map_err(|error| format!("Error loading ACLs, opening file '{name}': {error}"))?;
-        self.read(&text, &name).map_err(|error| error.to_string())
+    /// Parses an ACL file with [`read`](Users::read).
+    pub fn read_file(&self, file: &AclFile) -> Result<Users, String> {
+        self.read(&file.text, &file.name).map_err(|error| error.to_string())
     }
 
     /// Writes the users to a file atomically. Only the owner can read the file.

@@ -28,7 +28,7 @@ mod users;
 pub use accounts::{Accounts, Login, LoginRefresh};
 pub use catalog::{Catalog, CatalogEntry, Extension};
 pub use error::RuleError;
-pub use file::LoadError;
+pub use file::{AclFile, LoadError};
 pub use live::{LivePermissions, StandingRequest, WaitCheck, WaitKind};
 pub use log::{AclDenial, AclLog, AclLogEntry, DenialContext, DenialReason};
 pub use password::{PASSWORD_BITS_DEFAULT, PASSWORD_BITS_MAX, generate};

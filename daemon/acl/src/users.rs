@@ -90,12 +90,6 @@ impl Users {
         self
     }
 
-    /// Replaces all users with those loaded from a file.
-    pub fn replace(&mut self, loaded: Users) {
-        let last_serial = self.last_serial.max(loaded.last_serial);
-        *self = Users { last_serial, ..loaded };
-    }
-
     pub fn catalog(&self) -> &Arc<Catalog> {
         &self.catalog
     }

@@ -7,7 +7,7 @@
 use std::sync::{Arc, Weak};
 
 use aws_lc_rs::hmac;
-use corering_acl::Users;
+use corering_acl::{AclFile, Users};
 use corering_exec::config::{Settings, TlsMode};
 use corering_tls::Tls;
 use parking_lot::Mutex;
@@ -57,13 +57,24 @@ pub trait ClientService: Send + Sync {
 pub struct LiveAccess {
     /// The state at startup, from the node's own configuration.
     pub(crate) configured: Access,
+    /// What `ACL LOAD` or `ACL SAVE` has last read or written without a catalog.
+    pub(crate) acl_file: Mutex<Option<AclFile>>,
     last: Mutex<Access>,
     service: Mutex<Option<Weak<dyn ClientService>>>,
 }
 
 impl LiveAccess {
     pub fn new(access: Access) -> LiveAccess {
-        LiveAccess { configured: access.clone(), last: Mutex::new(access), service: Mutex::default() }
+        LiveAccess {
+            configured: access.clone(),
+            acl_file: Mutex::default(),
+            last: Mutex::new(access),
+            service: Mutex::default(),
+        }
+    }
+
+    pub fn remember_acl_file(&self, file: AclFile) {
+        *self.acl_file.lock() = Some(file);
     }
 
     pub fn get(&self) -> Access {

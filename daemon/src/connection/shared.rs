@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use corering_acl::Accounts;
-use corering_cluster::access::{Access, ClientService};
+use corering_cluster::access::{Access, ClientService, LiveAccess};
 use corering_cluster::control::{ControlEvent, ControlSender};
 use corering_cluster::forwarding::LinkOrigin;
 use corering_cluster::status::Cluster;
@@ -83,6 +83,7 @@ impl Host for ClientHost {
 pub struct SharedInit {
     pub settings: Settings,
     pub accounts: Accounts,
+    pub access: Arc<LiveAccess>,
     pub tls: Option<Tls>,
     pub control: ControlSender,
     pub levels: LevelHandle,
@@ -142,6 +143,7 @@ impl Drop for RunningBatch<'_> {
 /// The state that outlives a cluster node's engines.
 pub struct ServerState {
     pub accounts: Accounts,
+    pub access: Arc<LiveAccess>,
     /// The number of threads that serve connections.
     pub thread_count: u16,
     /// The state of the engine that was opened last.
@@ -173,7 +175,7 @@ pub struct ServerState {
 impl Shared {
     /// On a cluster node, `engine` is the placeholder.
     pub fn new(engine: Engine, thread_count: u16, init: SharedInit) -> Shared {
-        let SharedInit { settings, accounts, tls, control, levels, identity, names, cluster } = init;
+        let SharedInit { settings, accounts, access, tls, control, levels, identity, names, cluster } = init;
         let registry = Arc::new(Registry::new(thread_count, names));
         let (pubsub, stats) = (Arc::<PubSub>::default(), Arc::new(Stats::new(thread_count, names)));
         let host = ClientHost {
@@ -188,6 +190,7 @@ impl Shared {
             migrations: Migrations::default(),
             master_names: MasterNames::default(),
             accounts,
+            access,
             thread_count,
             tls: ArcSwapOption::from_pointee(tls),
             registry,

@@ -77,6 +77,7 @@ impl ProcessState {
         let init = SharedInit {
             tls: self.tls(),
             accounts: self.accounts(),
+            access: Arc::clone(&self.access),
             settings: self.settings.clone(),
             control: self.control.clone(),
             levels: self.levels.clone(),

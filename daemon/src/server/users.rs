@@ -1,6 +1,6 @@
 //! Loads the ACL users at startup.
 
-use corering_acl::{Accounts, Users};
+use corering_acl::{Accounts, AclFile, Users};
 use corering_exec::config::Settings;
 
 use crate::command::permissions::catalog;
@@ -13,7 +13,7 @@ pub fn load(settings: &Settings) -> Result<Accounts, String> {
     users.set_default_channels(settings.default_channels);
     let users = match &settings.aclfile {
         Some(_) if !settings.users.is_empty() => return Err(CONFLICT.to_owned()),
-        Some(path) => users.read_file(path)?,
+        Some(path) => users.read_file(&AclFile::read(path)?)?,
         None => {
             let lines: Vec<String> = settings.users.iter().map(|line| format!("user {line}")).collect();
             let read = users.read(lines.join("\n").as_bytes(), "user");

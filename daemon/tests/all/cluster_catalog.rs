@@ -156,6 +156,27 @@ fn a_saved_acl_file_does_not_bring_back_a_deleted_user_until_it_is_loaded() {
 }
 
 #[test]
+fn a_user_leaves_with_its_line_however_the_acl_file_took_effect() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let flags = ["--aclfile", file.path().to_str().unwrap()];
+    let mut cluster = Cluster::unstarted(&[]);
+    cluster.start(0, &flags);
+    std::fs::write(&file, "user loaded on\nuser deleted on").unwrap();
+    let mut client = connect(&cluster, 0, "");
+    client.ok("ACL LOAD");
+    assert_eq!(client.integer("ACL DELUSER deleted"), 1);
+    cluster.invitation("start");
+    await_report(&cluster, 0);
+    connect(&cluster, 0, "").ok("ACL SETUSER copied on");
+    std::fs::write(&file, "user loaded on\nuser deleted on\nuser copied on\nuser new on").unwrap();
+    until("the node has read its file", || await_report(&cluster, 0).contains("the ACL file was edited"));
+    assert_eq!(users(&mut connect(&cluster, 0, "")), "copied default loaded");
+    std::fs::write(&file, "user deleted on\nuser new on").unwrap();
+    restart(&mut cluster, 0, &flags);
+    assert_eq!(users(&mut connect(&cluster, 0, "")), "default new");
+}
+
+#[test]
 fn a_database_that_leaves_its_cluster_keeps_its_functions_and_uses_its_own_users() {
     let mut cluster = Cluster::unstarted(&[]);
     cluster.start(0, &["--user", "old on"]);

@@ -3,6 +3,7 @@
 //!
 //! Guards: a node's version never falls, and its listeners have a version before it is published.
 
+mod acl_poller;
 mod canary;
 mod configured;
 mod follower;
@@ -19,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
-use corering_acl::Users;
+use corering_acl::AclFile;
 use corering_engine::raft::RaftGroup as _;
 use corering_engine::{Client, Error};
 use corering_exec::errors::CommandError;
@@ -27,9 +28,11 @@ use corering_exec::exit::{self, Failure};
 use futures_channel::oneshot;
 use parking_lot::{Condvar, Mutex};
 
+pub use self::configured::FileEvent;
 pub use self::proposer::{LEADER_TIMEOUT, Outcome};
 pub use self::records::{Arrival, Update, setting_edits, user_edits};
 pub use self::snapshot::{Edits, Entries, LIBRARY, SCRIPT, SCRIPT_FLUSH, Snapshot, key, only_adds_scripts};
+use crate::access::Access;
 use crate::join::cluster_id;
 use crate::node::Node;
 use crate::peers::PeerDirectory;
@@ -83,7 +86,11 @@ impl Workers {
         let thread = |name: &str| std::thread::Builder::new().name(name.to_owned());
         let (follower, proposer) = (Arc::clone(node), Arc::clone(node));
         let started = thread("corering-catalog").spawn(move || follower::run(&follower));
-        let started = started.and(thread("corering-change").spawn(move || proposer::run(&proposer, &self.0)));
+        let mut started = started.and(thread("corering-change").spawn(move || proposer::run(&proposer, &self.0)));
+        if let Some(path) = node.peers.access.configured.settings.aclfile.clone() {
+            let catalog = Arc::clone(&node.catalog);
+            started = started.and(thread("corering-aclfile").spawn(move || acl_poller::run(&catalog, &path)));
+        }
         started.map(drop).map_err(|error| Failure::new(exit::UNSUPPORTED, format!("cannot start a thread: {error}")))
     }
 }
@@ -217,8 +224,9 @@ impl Catalog {
 
     /// The edits that record the content of this node's ACL file, so that the next start does not
     /// take it for an operator's edit.
-    pub fn acl_file_edits(&self, users: &Users) -> Edits {
-        self.configuration_edits(&self.current(), users, configured::Cause::AclFile).unwrap_or_default()
+    pub fn acl_file_edits(&self, file: &AclFile, event: FileEvent) -> Edits {
+        let Some(members) = self.members() else { return Edits::new() };
+        configured::record_file(&self.current(), &members, &self.peers.access.configured.users, file, event)
     }
 
     /// `None` until this node finds itself in the member list.
@@ -226,18 +234,20 @@ impl Catalog {
         self.peers.node_id_by_key(&self.peers.tls.fingerprint).map(|node| node.0)
     }
 
-    fn other_numbers(&self) -> Vec<u16> {
-        self.peers.others().iter().filter_map(|(node, _)| Some(node.as_ref()?.0)).collect()
+    fn members(&self) -> Option<configured::Members> {
+        let others = self.peers.others().iter().filter_map(|(node, _)| Some(node.as_ref()?.0)).collect();
+        Some(configured::Members { own: self.own_number()?, others })
     }
 
-    fn configuration_edits(&self, base: &Snapshot, users: &Users, cause: configured::Cause) -> Option<Edits> {
-        let entries = records::to_entries(users, &self.peers.access.configured.settings);
-        Some(configured::merge(base, self.own_number()?, &self.other_numbers(), &entries, cause))
-    }
-
-    /// The users and cluster settings with which this process was started.
+    /// This process's configured users and cluster settings, before it had a catalog.
     fn configured_entries(&self) -> Entries {
-        let configured = &self.peers.access.configured;
-        records::to_entries(&configured.users, &configured.settings)
+        let (access, Access { users, settings, .. }) = (&self.peers.access, &self.peers.access.configured);
+        let at_start = records::to_entries(users, settings);
+        access
+            .acl_file
+            .lock()
+            .as_ref()
+            .and_then(|file| configured::with_file(&at_start, users, file))
+            .unwrap_or(at_start)
     }
 }

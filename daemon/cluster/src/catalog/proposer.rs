@@ -9,9 +9,8 @@ use corering_exec::errors::CommandError;
 use futures_channel::oneshot;
 use serde_json::{Value, json};
 
-use super::configured::{self, Cause};
 use super::snapshot::{Edits, Proposal};
-use super::{INSTALL_TIMEOUT, RETRY_INTERVAL, follower, leader};
+use super::{INSTALL_TIMEOUT, RETRY_INTERVAL, configured, follower, leader};
 use crate::identity::random_bytes;
 use crate::node::Node;
 use crate::protocol::{read_message, write_message};
@@ -77,40 +76,56 @@ pub(super) async fn submit(jobs: &mpsc::Sender<Job>, base: u64, edits: Edits) ->
 }
 
 pub(super) fn run(node: &Node, jobs: &mpsc::Receiver<Job>) {
-    let (mut is_reported, mut last_success) = (false, Instant::now());
+    let (mut reported_at, mut last_success) = (None, Instant::now());
     loop {
-        is_reported = is_reported || report_configuration(node);
-        if is_reported {
+        if reported_at.is_some() {
             apply_agreed_edits(node);
         }
-        let job = jobs.recv_timeout(if is_reported { MEMBERS_INTERVAL } else { 5 * RETRY_INTERVAL });
+        let job = jobs.recv_timeout(if reported_at.is_some() { MEMBERS_INTERVAL } else { 5 * RETRY_INTERVAL });
         if let Ok(Job { base, edits, submitted_at, reply }) = job {
             // Time in the queue counts only while the cluster makes no progress.
-            let result = propose(node, base, edits, submitted_at.max(last_success) + LEADER_TIMEOUT);
+            let deadline = submitted_at.max(last_success) + LEADER_TIMEOUT;
+            // A command follows the restart, so its edits must be computed from that record.
+            let result = reported_at.map_or_else(|| report_configuration(node, deadline), Ok).and_then(|at| {
+                reported_at = Some(at);
+                if submitted_at < at { Ok(Outcome::Outdated) } else { propose(node, base, edits, deadline) }
+            });
             if result.is_ok() {
                 last_success = Instant::now();
             }
             // The client may have disconnected.
             let _ = reply.send(result);
+        } else if reported_at.is_none() {
+            reported_at = report_configuration(node, Instant::now() + LEADER_TIMEOUT).ok();
         }
     }
 }
 
-/// Reports the configuration with which this process started. Returns false if it must be repeated.
-fn report_configuration(node: &Node) -> bool {
-    let (catalog, base) = (&node.catalog, node.catalog.current());
-    // The copy that the node saved has no records to compare with.
-    if !configured::has_records(&base) {
-        return false;
+/// Reports the configuration with which this process started. Returns the time at which that was done.
+fn report_configuration(node: &Node, deadline: Instant) -> Result<Instant, CommandError> {
+    let catalog = &node.catalog;
+    while Instant::now() < deadline {
+        let base = catalog.current();
+        // The copy that the node saved has no records to compare with.
+        if let Some(members) = catalog.members().filter(|_| configured::has_records(&base)) {
+            let edits = configured::record_start(&base, &members, &catalog.configured_entries());
+            if edits.is_empty() || propose(node, base.version, edits, deadline)? == Outcome::Applied {
+                log_differences(node);
+                return Ok(Instant::now());
+            }
+        }
+        std::thread::sleep(RETRY_INTERVAL);
     }
-    let edits = catalog.configuration_edits(&base, &node.peers.access.configured.users, Cause::Start);
-    let deadline = Instant::now() + LEADER_TIMEOUT;
-    if !edits
-        .is_some_and(|edits| edits.is_empty() || propose(node, base.version, edits, deadline) == Ok(Outcome::Applied))
-    {
-        return false;
+    Err(NOT_APPLIED)
+}
+
+fn log_differences(node: &Node) {
+    let (current, entries) = (node.catalog.current(), node.catalog.configured_entries());
+    let unlisted = configured::unlisted_users(&current, &entries);
+    if !unlisted.is_empty() {
+        tracing::info!("the cluster has users that this node's configuration lacks: {}", unlisted.join(", "));
     }
-    let overridden = configured::overridden(&catalog.current(), &catalog.configured_entries());
+    let overridden = configured::overridden(&current, &entries);
     if overridden.is_empty() {
         tracing::info!("using the cluster's users and settings");
     } else {
@@ -120,16 +135,15 @@ fn report_configuration(node: &Node) -> bool {
             overridden.join(", ")
         );
     }
-    true
 }
 
 /// The last node without an edit may be removed instead of restarted.
 fn apply_agreed_edits(node: &Node) {
     let (catalog, base) = (&node.catalog, node.catalog.current());
     if configured::has_pending_edits(&base)
-        && let Some(own) = node.client().and(catalog.own_number())
+        && let Some(members) = node.client().and(catalog.members())
     {
-        let edits = configured::agreed_edits(&base, own, &catalog.other_numbers());
+        let edits = configured::after_removals(&base, &members);
         if !edits.is_empty() {
             // The next round repeats it.
             let _ = propose(node, base.version, edits, Instant::now() + MEMBERS_INTERVAL);

@@ -34,15 +34,7 @@ impl Update<'_> {
 
     /// Returns `local` with the cluster's settings.
     pub fn settings(&self, local: &Settings) -> Settings {
-        let (mut settings, defaults) = (local.clone(), Settings::default());
-        for parameter in cluster_parameters() {
-            let stored = self.snapshot.entries.get(&key(SETTING, parameter.name().as_bytes()));
-            let value = stored.map_or_else(|| parameter.get(&defaults), |text| String::from_utf8_lossy(text).into());
-            if let Err(reason) = parameter.change(&mut settings, &value) {
-                tracing::error!("cannot apply the cluster's value of `{}`: {reason}", parameter.name());
-            }
-        }
-        settings
+        settings_in(&self.snapshot.entries, local)
     }
 
     /// Replaces `users` with the cluster's.
@@ -56,6 +48,23 @@ impl Update<'_> {
             users.end_logins_by_revoked_credentials(&before);
         }
     }
+}
+
+/// Returns `local` with the cluster settings of `entries`.
+pub(super) fn settings_in(entries: &Entries, local: &Settings) -> Settings {
+    let (mut settings, defaults) = (local.clone(), Settings::default());
+    for parameter in cluster_parameters() {
+        let stored = entries.get(&key(SETTING, parameter.name().as_bytes()));
+        let value = stored.map_or_else(|| parameter.get(&defaults), |text| String::from_utf8_lossy(text).into());
+        if let Err(reason) = parameter.change(&mut settings, &value) {
+            tracing::error!("cannot apply the cluster's value of `{}`: {reason}", parameter.name());
+        }
+    }
+    settings
+}
+
+pub(super) fn user_entries(users: &Users) -> impl Iterator<Item = (Bytes, Bytes)> {
+    users.iter().map(|user| (key(USER, user.name()), user.describe().into()))
 }
 
 pub fn user_edits(before: &Users, after: &Users) -> Edits {
@@ -78,6 +87,6 @@ pub fn setting_edits(before: &Settings, after: &Settings) -> Edits {
 pub(super) fn to_entries(users: &Users, settings: &Settings) -> Entries {
     let mut snapshot = Snapshot::default();
     snapshot.apply(setting_edits(&Settings::default(), settings));
-    snapshot.entries.extend(users.iter().map(|user| (key(USER, user.name()), user.describe().into())));
+    snapshot.entries.extend(user_entries(users));
     snapshot.entries
 }

@@ -35,6 +35,14 @@ pub fn key(prefix: &[u8], name: &[u8]) -> Bytes {
     [prefix, name].concat().into()
 }
 
+/// Applies one edit, and returns the former value.
+pub(super) fn set(entries: &mut Entries, key: Bytes, value: Option<Bytes>) -> Option<Bytes> {
+    match value {
+        Some(value) => entries.insert(key, value),
+        None => entries.remove(&key),
+    }
+}
+
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Snapshot {
     /// Rises by one with each change. 0: the cluster has no catalog yet.
@@ -123,10 +131,7 @@ impl Snapshot {
 
     pub(super) fn apply(&mut self, edits: Edits) {
         for (key, value) in edits {
-            match value {
-                Some(value) => self.entries.insert(key, value),
-                None => self.entries.remove(&key),
-            };
+            set(&mut self.entries, key, value);
         }
     }
 

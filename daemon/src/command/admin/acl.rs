@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use corering_acl as acl;
-use corering_acl::{Selector, Users};
+use corering_acl::{AclFile, Selector, Users};
+use corering_cluster::catalog::FileEvent;
 use corering_engine::runtime::LocalFuture;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request};
@@ -284,20 +285,24 @@ fn acl_file(session: &Session) -> Result<PathBuf, CommandError> {
 
 fn load<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let (path, current) = (acl_file(session)?, Arc::clone(&session.accounts().users()));
-        let loaded =
-            on_own_thread(move || current.read_file(&path)).await.unwrap_or_else(|error| Err(error.to_string()));
-        let loaded = loaded.map_err(|reason| error_from_parts(&[b"ERR ", reason.trim_end().as_bytes()]))?;
+        let path = acl_file(session)?;
+        let failed = |reason: String| error_from_parts(&[b"ERR ", reason.trim_end().as_bytes()]);
+        let file = on_own_thread(move || AclFile::read(&path)).await.unwrap_or_else(|error| Err(error.to_string()));
+        let file = file.map_err(failed)?;
+        // `requirepass` may change until the users are replaced, so the file is parsed only then.
         let replace = |users: &mut Users| {
-            users.replace(loaded.clone());
+            *users = users.read_file(&file).map_err(failed)?;
             Ok(())
         };
         match catalog::scope(session) {
-            Scope::Process(_permit) => catalog::change_local_users(session, replace).await?,
+            Scope::Process(_permit) => {
+                catalog::change_local_users(session, replace).await?;
+                session.shared().access.remember_acl_file(file);
+            }
             Scope::Cluster(catalog) => {
                 let build = |session: &Session| {
-                    let (mut edits, ()) = catalog::plan_users(session, replace)?;
-                    edits.extend(catalog.acl_file_edits(&loaded));
+                    let mut edits = catalog.acl_file_edits(&file, FileEvent::Loaded);
+                    edits.extend(catalog::plan_users(session, replace)?.0);
                     Ok((edits, ()))
                 };
                 catalog::commit(session, request, &catalog, build).await?;
@@ -314,13 +319,17 @@ fn save<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
     );
     Box::pin(async move {
         let (path, users) = (acl_file(session)?, Arc::clone(&session.accounts().users()));
-        let (path_text, saved) = (path.display().to_string(), Arc::clone(&users));
+        let (path_text, saved) = (path.display().to_string(), AclFile::new(&path, users.to_text()));
         if let Err(error) = on_own_thread(move || users.write_file(&path)).await.flatten() {
             tracing::warn!(error.message = %error, "cannot write the ACL file {path_text}");
             return Err(FAILED);
         }
-        if let Scope::Cluster(catalog) = catalog::scope(session) {
-            catalog::commit(session, request, &catalog, |_| Ok((catalog.acl_file_edits(&saved), ()))).await?;
+        match catalog::scope(session) {
+            Scope::Process(_permit) => session.shared().access.remember_acl_file(saved),
+            Scope::Cluster(catalog) => {
+                let build = |_: &Session| Ok((catalog.acl_file_edits(&saved, FileEvent::Saved), ()));
+                catalog::commit(session, request, &catalog, build).await?;
+            }
         }
         session.reply().ok();
         Ok(())
