@@ -195,6 +195,9 @@ impl CommandContext {
         } = attempt;
         let order = self.receipt.map(|order| ReceiptOrder { is_required: order.is_required || publishes, ..order });
         let receipt = order.map(|order| (order, result(order)));
+        if shards.is_empty() {
+            shards.extend(guards.first().map(|guard| self.client().shard_of(&guard.name)));
+        }
         if shards.is_empty() && order.is_some_and(|order| order.is_required) {
             shards.push(ShardId(0));
         }

@@ -253,6 +253,14 @@ fn a_script_writes_under_a_guard_or_not_at_all() {
     let source = "redis.call('GUARD', 'l', ARGV[1]) return redis.call('SET', KEYS[1], 'x')";
     assert!(error(&client.call(&["EVAL", source, "1", "k", &token])).starts_with("FENCED"));
     assert_eq!(client.integer("EXISTS k other"), 0);
+    for keyless in ["return 1", "redis.call('PUBLISH', 'c', 'x')"] {
+        let source = format!("redis.call('GUARD', 'l', ARGV[1]) {keyless}");
+        assert!(error(&client.call(&["EVAL", &source, "0", &token])).starts_with("FENCED"));
+        client.ok("MULTI");
+        client.cmd(&format!("GUARD l {token}"));
+        client.call(&["EVAL", keyless, "0"]);
+        assert!(error(&client.cmd("EXEC")).starts_with("FENCED"));
+    }
 }
 
 /// Concurrent transfers by scripts inside EXEC: nothing is interleaved, and nothing is lost.
