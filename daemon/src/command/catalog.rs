@@ -38,6 +38,25 @@ pub async fn commit<T>(
     catalog: &Catalog,
     build: impl Fn(&Session) -> Result<(Edits, T), CommandError>,
 ) -> Result<T, CommandError> {
+    let build = |session: &Session| {
+        let (edits, result) = build(session)?;
+        let adds_script = only_adds_scripts(&edits);
+        Ok((edits, (result, adds_script)))
+    };
+    let (result, adds_script) = commit_in_root(session, request, catalog, build).await?;
+    if !adds_script {
+        await_groups(session).await?;
+    }
+    Ok(result)
+}
+
+/// As [`commit`], without waiting for the data groups.
+pub async fn commit_in_root<T>(
+    session: &mut Session,
+    request: Request<'_>,
+    catalog: &Catalog,
+    build: impl Fn(&Session) -> Result<(Edits, T), CommandError>,
+) -> Result<T, CommandError> {
     loop {
         let base = catalog.version();
         if !session.refresh_user() || !session.is_authenticated() {
@@ -48,19 +67,10 @@ pub async fn commit<T>(
         }
         session.refresh_settings();
         let (edits, result) = build(session)?;
-        let adds_script = only_adds_scripts(&edits);
         if catalog.propose(base, edits).await? == Outcome::Applied {
-            if !adds_script {
-                await_groups(session).await?;
-            }
             return Ok(result);
         }
     }
-}
-
-/// Whether a change that [`commit`] has failed is in effect at this node all the same.
-pub fn is_stored(error: &CommandError) -> bool {
-    error.as_bytes().starts_with(b"UNKNOWN ")
 }
 
 fn lacks_functions(session: &Session) -> bool {
@@ -117,7 +127,7 @@ pub async fn change_local_users<T>(
 }
 
 /// The root group's quorum does not speak for the leaders of other groups.
-async fn await_groups(session: &Session) -> Result<(), CommandError> {
+pub async fn await_groups(session: &Session) -> Result<(), CommandError> {
     let Some(cluster) = session.cluster().filter(|cluster| cluster.groups().is_grown()).cloned() else { return Ok(()) };
     let unconfirmed =
         |error| CommandError::text(format!("UNKNOWN the change is stored, but is not confirmed: {error}"));

@@ -177,6 +177,23 @@ fn a_user_leaves_with_its_line_however_the_acl_file_took_effect() {
 }
 
 #[test]
+fn a_node_that_has_missed_a_change_does_not_save_its_outdated_users() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut cluster = Cluster::new(&[]);
+    connect(&cluster, 2, "").ok("ACL SETUSER deleted on");
+    cluster.stop(2);
+    assert_eq!(connect(&cluster, 0, "").integer("ACL DELUSER deleted"), 1);
+    cluster.nodes.fill_with(|| None);
+    cluster.start(2, &["--aclfile", file.path().to_str().unwrap()]);
+    let mut client = Client::connect(cluster.port(2));
+    assert!(client.text("ACL SAVE").starts_with("CLUSTERDOWN"));
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), "");
+    cluster.start(0, &[]);
+    until("the users are saved", || !client.cmd("ACL SAVE").is_error());
+    assert_eq!(std::fs::read_to_string(&file).unwrap().lines().count(), 1);
+}
+
+#[test]
 fn a_database_that_leaves_its_cluster_keeps_its_functions_and_uses_its_own_users() {
     let mut cluster = Cluster::unstarted(&[]);
     cluster.start(0, &["--user", "old on"]);

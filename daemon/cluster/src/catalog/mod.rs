@@ -229,6 +229,14 @@ impl Catalog {
         configured::record_file(&self.current(), &members, &self.peers.access.configured.users, file, event)
     }
 
+    /// The edits of `ACL LOAD`, given those that replace the users.
+    pub fn acl_load_edits(&self, file: &AclFile, replacement: Edits) -> Edits {
+        let mut edits = self.acl_file_edits(file, FileEvent::Loaded);
+        edits.extend(replacement);
+        configured::keep_moving_password(&self.current(), &mut edits);
+        edits
+    }
+
     /// `None` until this node finds itself in the member list.
     fn own_number(&self) -> Option<u16> {
         self.peers.node_id_by_key(&self.peers.tls.fingerprint).map(|node| node.0)

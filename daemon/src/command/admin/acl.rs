@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use corering_acl as acl;
 use corering_acl::{AclFile, Selector, Users};
-use corering_cluster::catalog::FileEvent;
+use corering_cluster::catalog::{Edits, FileEvent};
 use corering_engine::runtime::LocalFuture;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request};
@@ -301,9 +301,7 @@ fn load<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
             }
             Scope::Cluster(catalog) => {
                 let build = |session: &Session| {
-                    let mut edits = catalog.acl_file_edits(&file, FileEvent::Loaded);
-                    edits.extend(catalog::plan_users(session, replace)?.0);
-                    Ok((edits, ()))
+                    Ok((catalog.acl_load_edits(&file, catalog::plan_users(session, replace)?.0), ()))
                 };
                 catalog::commit(session, request, &catalog, build).await?;
             }
@@ -318,7 +316,12 @@ fn save<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
         "ERR There was an error trying to save the ACLs. Please check the server logs for more information",
     );
     Box::pin(async move {
-        let (path, users) = (acl_file(session)?, Arc::clone(&session.accounts().users()));
+        let path = acl_file(session)?;
+        if let Scope::Cluster(catalog) = catalog::scope(session) {
+            // An empty change succeeds only once this node has the latest users.
+            catalog::commit_in_root(session, request, &catalog, |_| Ok((Edits::new(), ()))).await?;
+        }
+        let users = Arc::clone(&session.accounts().users());
         let (path_text, saved) = (path.display().to_string(), AclFile::new(&path, users.to_text()));
         if let Err(error) = on_own_thread(move || users.write_file(&path)).await.flatten() {
             tracing::warn!(error.message = %error, "cannot write the ACL file {path_text}");
@@ -328,7 +331,9 @@ fn save<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
             Scope::Process(_permit) => session.shared().access.remember_acl_file(saved),
             Scope::Cluster(catalog) => {
                 let build = |_: &Session| Ok((catalog.acl_file_edits(&saved, FileEvent::Saved), ()));
-                catalog::commit(session, request, &catalog, build).await?;
+                catalog::commit_in_root(session, request, &catalog, build)
+                    .await
+                    .map_err(|error| error_from_parts(&[error.as_bytes(), b" (but the ACL file was written)"]))?;
             }
         }
         session.reply().ok();

@@ -112,11 +112,7 @@ fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Co
         };
         let (cluster_wide, local): (Vec<_>, Vec<_>) =
             changes.into_iter().partition(|(setting, _)| setting.is_cluster_wide());
-        let confirmed =
-            if cluster_wide.is_empty() { Ok(()) } else { set_cluster_wide(session, request, &cluster_wide).await };
-        if confirmed.as_ref().is_err_and(|error| !catalog::is_stored(error)) {
-            return confirmed;
-        }
+        let is_committed = !cluster_wide.is_empty() && set_cluster_wide(session, request, &cluster_wide).await?;
         let shared = session.shared();
         if let Some(tls) = tls {
             shared.tls.store(tls.map(Arc::new));
@@ -124,7 +120,11 @@ fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Co
         shared.change_settings(|current| with_changes(current, &local));
         shared.levels.set(shared.services.settings().log_level);
         session.refresh_settings();
-        confirmed.map(|()| session.reply().ok())
+        if is_committed {
+            catalog::await_groups(session).await?;
+        }
+        session.reply().ok();
+        Ok(())
     })
 }
 
@@ -137,11 +137,12 @@ fn with_changes(current: &Settings, validated: &[(ConfigParameter, &str)]) -> Se
     settings
 }
 
+/// Returns whether the change went through the catalog.
 async fn set_cluster_wide(
     session: &mut Session,
     request: Request<'_>,
     changes: &[(ConfigParameter, &str)],
-) -> CommandResult {
+) -> Result<bool, CommandError> {
     let wanted = with_changes(session.settings(), changes);
     let [sets_password, sets_channels] =
         ["requirepass", "acl-pubsub-default"].map(|name| changes.iter().any(|(setting, _)| setting.name() == name));
@@ -162,7 +163,7 @@ async fn set_cluster_wide(
                 session.shared().change_users(change_users)?;
             }
             session.shared().change_settings(|current| with_changes(current, changes));
-            Ok(())
+            Ok(false)
         }
         Scope::Cluster(catalog) => {
             let build = |session: &Session| {
@@ -170,7 +171,7 @@ async fn set_cluster_wide(
                 edits.extend(setting_edits(session.settings(), &with_changes(session.settings(), changes)));
                 Ok((edits, ()))
             };
-            catalog::commit(session, request, &catalog, build).await
+            catalog::commit_in_root(session, request, &catalog, build).await.map(|()| true)
         }
     }
 }

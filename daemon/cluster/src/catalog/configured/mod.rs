@@ -6,6 +6,7 @@
 //! Guards: a restart without an edit changes nothing, and neither does one misconfigured node.
 //! An edit changes only what was edited, and removes no password or setting that a command has set.
 
+mod agreement;
 mod derived;
 mod state;
 #[cfg(test)]
@@ -14,11 +15,12 @@ mod tests;
 use corering_acl::{AclFile, DefaultChannels, Users};
 use corering_exec::config::Settings;
 
-use self::derived::{DEFAULT_CHANNELS, DEFAULT_PASSWORD, DEFAULT_RULES, NO_PASSWORD, REQUIREPASS, split};
+use self::agreement::reconcile;
+use self::derived::{DEFAULT_PASSWORD, NO_PASSWORD, REQUIREPASS, split};
 use self::state::{PendingEdit, State};
 pub use self::state::{has_pending_edits, has_records};
 use super::records::{settings_in, user_entries};
-use super::snapshot::{Bytes, Edits, Entries, Snapshot, USER, diff, set};
+use super::snapshot::{Edits, Entries, Snapshot, USER, diff, set};
 
 /// How a running node has come to know the content of its ACL file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,6 +37,10 @@ pub struct Members {
 }
 
 impl Members {
+    fn contains(&self, node: u16) -> bool {
+        self.all().any(|member| member == node)
+    }
+
     fn all(&self) -> impl Iterator<Item = u16> {
         self.others.iter().copied().chain([self.own])
     }
@@ -68,13 +74,16 @@ pub fn record_start(snapshot: &Snapshot, members: &Members, configured: &Entries
             for (name, value) in diff(&before, &configured) {
                 let earlier = state.pending.remove(&(members.own, name.clone()));
                 let former = earlier.map_or(before.get(&name).cloned(), |edit| edit.former);
-                if value != former {
+                state.applied.remove(&(members.own, name.clone()));
+                if state.is_copy(members, &name, value.as_ref()) {
+                    state.record_applied(members.own, name, value);
+                } else if value != former {
                     let replaces = state.current.get(&name).cloned();
                     state.pending.insert((members.own, name), PendingEdit { former, replaces });
                 }
             }
         }
-        apply_agreed(state, members);
+        reconcile(state, members);
     })
 }
 
@@ -83,12 +92,13 @@ pub fn record_start(snapshot: &Snapshot, members: &Members, configured: &Entries
 pub fn record_file(snapshot: &Snapshot, members: &Members, parser: &Users, file: &AclFile, event: FileEvent) -> Edits {
     State::edit(snapshot, |state| {
         let read = |record: &Entries| with_file(record, parser, file).map(split);
-        let Some(record) = state.records.get_mut(&members.own) else { return };
+        let Some(record) = state.records.get(&members.own) else { return };
         for (name, value) in read(record).map(|now| diff(record, &now)).unwrap_or_default() {
-            let has_taken_effect = [state.current.get(&name), state.common.get(&name)].contains(&value.as_ref());
-            if has_taken_effect || event != FileEvent::Polled {
-                state.pending.remove(&(members.own, name.clone()));
-                set(record, name, value);
+            // A missing line may only mean that the file is being rewritten.
+            let is_current = value.is_some() && state.current.get(&name) == value.as_ref();
+            let has_taken_effect = is_current || state.common.get(&name) == value.as_ref();
+            if has_taken_effect || state.is_copy(members, &name, value.as_ref()) || event != FileEvent::Polled {
+                state.record_applied(members.own, name, value);
             }
         }
         if event == FileEvent::Loaded
@@ -96,116 +106,47 @@ pub fn record_file(snapshot: &Snapshot, members: &Members, parser: &Users, file:
         {
             state.common = common;
         }
-        apply_agreed(state, members);
+        reconcile(state, members);
     })
+}
+
+/// Amends the edits of `ACL LOAD` while the password of `default` is moving from the files to `requirepass`.
+/// Until the last restart, the cluster's `requirepass` is outdated or missing.
+pub fn keep_moving_password(snapshot: &Snapshot, edits: &mut Edits) {
+    let before = split(snapshot.rights_only().entries).remove(DEFAULT_PASSWORD);
+    State::amend(snapshot, edits, |State { current, records, pending, .. }| {
+        let outdated = current.get(REQUIREPASS);
+        let is_inherited =
+            current.get(DEFAULT_PASSWORD).is_some_and(|loaded| **loaded == *outdated.map_or(NO_PASSWORD, |hash| hash));
+        let restarted = pending.keys().filter(|(_, name)| **name == *REQUIREPASS);
+        let mut edited = restarted.filter_map(|(node, _)| records.get(node)?.get(REQUIREPASS));
+        if is_inherited && edited.any(|password| outdated.is_none() || Some(password) == before.as_ref()) {
+            set(current, DEFAULT_PASSWORD.into(), before);
+        }
+    });
 }
 
 /// Adds to a command's edits the cancellation of the pending edits that it overtakes, except deletions of users.
 pub fn cancel_overtaken(snapshot: &Snapshot, edits: &mut Edits) {
     if has_pending_edits(snapshot) {
-        let mut next = snapshot.clone();
-        next.apply(edits.clone());
         let before = split(snapshot.rights_only().entries);
-        edits.extend(State::edit(&next, |State { current, records, pending, .. }| {
+        State::amend(snapshot, edits, |State { current, records, pending, .. }| {
+            let is_changed = |name: &[u8]| before.get(name) != current.get(name);
             pending.retain(|(node, name), _| {
                 let is_deletion = records.get(node).is_some_and(|record| !record.contains_key(name));
-                is_deletion && name.starts_with(USER) || before.get(name) == current.get(name)
+                let is_overtaken = is_changed(name) || **name == *REQUIREPASS && is_changed(DEFAULT_PASSWORD);
+                is_deletion && name.starts_with(USER) || !is_overtaken
             });
-        }));
+        });
     }
 }
 
 /// Applies the edits that removed nodes have held up. Only the leader is sure of the members.
 pub fn after_removals(snapshot: &Snapshot, members: &Members) -> Edits {
     State::edit(snapshot, |state| {
-        state.pending.retain(|(node, _), _| members.all().any(|member| member == *node));
-        apply_agreed(state, members);
+        state.pending.retain(|(node, _), _| members.contains(*node));
+        reconcile(state, members);
     })
-}
-
-fn apply_agreed(State { current, common, records, pending }: &mut State, members: &Members) {
-    pending.retain(|(node, name), _| records.get(node).is_some_and(|record| record.get(name) != common.get(name)));
-    let Some(records) = members.all().map(|node| records.get(&node)).collect::<Option<Vec<_>>>() else { return };
-    let agreed = agreed_changes(common, &records);
-    let edits_channels = agreed.contains_key(DEFAULT_CHANNELS);
-    for (name, after) in agreed {
-        let before = set(common, name.clone(), after.clone());
-        let restarts = Vec::from_iter(members.all().filter_map(|node| pending.remove(&(node, name.clone()))));
-        let deletes_user = name.starts_with(USER) && after.is_none();
-        if restarts.iter().any(|edit| deletes_user || edit.replaces.as_ref() == current.get(&name)) {
-            let is_overridden = restarts.iter().any(|edit| edit.former.as_ref() != current.get(&name));
-            AgreedEdit { name, before, after, is_overridden, edits_channels, records: &records }.apply(current);
-        }
-    }
-}
-
-/// The changes from `common` that all records have. A node with another `acl-pubsub-default` holds up only channels.
-fn agreed_changes(common: &Entries, records: &[&Entries]) -> Edits {
-    let same_default = |a: &Entries, b: &Entries| a.get(DEFAULT_CHANNELS) == b.get(DEFAULT_CHANNELS);
-    let reference = records.iter().find(|record| same_default(record, common)).unwrap_or(&records[0]);
-    let mut changes = diff(common, reference);
-    changes.retain(|name, value| {
-        let is_alike = |record: &Entries| {
-            record.get(name).zip(value.as_ref()).is_some_and(|(a, b)| derived::differ_only_in_channels(a, b))
-        };
-        records.iter().all(|record| {
-            record.get(name) == value.as_ref()
-                || !same_default(record, reference) && is_alike(record) && !is_alike(common)
-        })
-    });
-    changes
-}
-
-/// A change of one entry, which all members have in their configurations.
-struct AgreedEdit<'a> {
-    name: Bytes,
-    before: Option<Bytes>,
-    after: Option<Bytes>,
-    /// The cluster's value is not the one that the operator has edited.
-    is_overridden: bool,
-    /// `acl-pubsub-default` changes with it.
-    edits_channels: bool,
-    records: &'a [&'a Entries],
-}
-
-impl AgreedEdit<'_> {
-    fn apply(&self, current: &mut Entries) {
-        let value = match (&self.after, current.get(&self.name)) {
-            (Some(password), _) if *self.name == *DEFAULT_PASSWORD => self.password(password, current).cloned(),
-            (Some(rules), user) if self.name.starts_with(USER) => self.user(rules, user),
-            (None, setting) if !self.name.starts_with(USER) && self.is_overridden => setting.cloned(),
-            (after, _) => after.clone(),
-        };
-        set(current, self.name.clone(), value);
-        // Rules that were written for clients with a password must not go to those without.
-        if *self.name == *DEFAULT_RULES && current.get(DEFAULT_PASSWORD).is_some_and(|used| **used == *NO_PASSWORD) {
-            let mut configured = self.records.iter().filter_map(|record| record.get(DEFAULT_PASSWORD));
-            if let Some(password) = configured.find(|password| ***password != *NO_PASSWORD) {
-                current.insert(DEFAULT_PASSWORD.into(), password.clone());
-            }
-        }
-    }
-
-    fn password<'a>(&self, edited: &'a Bytes, current: &'a Entries) -> Option<&'a Bytes> {
-        let has_other_rules = self.records.iter().any(|record| record.get(DEFAULT_RULES) != current.get(DEFAULT_RULES));
-        let is_removed = **edited == *NO_PASSWORD;
-        if is_removed && (self.is_overridden || has_other_rules) {
-            return current.get(DEFAULT_PASSWORD);
-        }
-        // As in `ACL LOAD`, rules without a password get the cluster's `requirepass`.
-        let is_inherited = is_removed || self.records.iter().all(|record| record.get(REQUIREPASS) == Some(edited));
-        current.get(REQUIREPASS).filter(|_| is_inherited).or(Some(edited))
-    }
-
-    fn user(&self, edited: &Bytes, user: Option<&Bytes>) -> Option<Bytes> {
-        if let Some(before) = self.before.as_ref().filter(|before| self.edits_channels && user != Some(before))
-            && derived::differ_only_in_channels(before, edited)
-        {
-            return user.map(|user| derived::revoke_channels(user, before, edited));
-        }
-        let loses_password = |user: &&Bytes| derived::needs_no_password(edited) && !derived::needs_no_password(user);
-        Some(user.filter(|user| self.is_overridden && loses_password(user)).unwrap_or(edited).clone())
-    }
 }
 
 /// Names the users and settings of `configured` that the cluster overrides.

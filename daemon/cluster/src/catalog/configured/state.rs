@@ -1,16 +1,19 @@
 //! The catalog's records of the nodes' configurations, and their encoding as entries.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use corering_engine::wire::Wire as _;
 
+use super::Members;
 use super::derived::{join, split};
-use crate::catalog::snapshot::{Bytes, Edits, Entries, Snapshot, diff};
+use crate::catalog::snapshot::{Bytes, Edits, Entries, Snapshot, diff, set};
 
 /// Followed by the node's number in two bytes, and the key of a user or a setting.
 const CONFIGURED: &[u8] = b"catalog/configured/";
 /// Likewise. The value is a [`PendingEdit`].
 const EDITED: &[u8] = b"catalog/edited/";
+/// Likewise, without a value, for [`State::applied`].
+const APPLIED: &[u8] = b"catalog/applied/";
 /// In place of a node's number, for [`State::common`].
 const ALL_NODES: u16 = u16::MAX;
 
@@ -32,6 +35,8 @@ pub struct State {
     pub common: Entries,
     pub records: BTreeMap<u16, Entries>,
     pub pending: BTreeMap<(u16, Bytes), PendingEdit>,
+    /// The lines of ACL files that have taken effect, but are not common. A copy of one is no edit.
+    pub applied: BTreeSet<(u16, Bytes)>,
 }
 
 pub fn has_records(snapshot: &Snapshot) -> bool {
@@ -49,6 +54,26 @@ impl State {
         let before = state.clone().encode();
         change(&mut state);
         diff(&before, &state.encode())
+    }
+
+    /// Adds to `edits` a `change` of the state that they lead to.
+    pub fn amend(snapshot: &Snapshot, edits: &mut Edits, change: impl FnOnce(&mut State)) {
+        let mut next = snapshot.clone();
+        next.apply(edits.clone());
+        edits.extend(State::edit(&next, change));
+    }
+
+    /// Whether another member's ACL file has this value, and it has taken effect.
+    pub fn is_copy(&self, members: &Members, name: &Bytes, value: Option<&Bytes>) -> bool {
+        let mut sources = members.others.iter().filter(|node| self.applied.contains(&(**node, name.clone())));
+        value.is_some() && sources.any(|node| self.records.get(node).is_some_and(|record| record.get(name) == value))
+    }
+
+    /// Records a value of a node's ACL file that has taken effect.
+    pub fn record_applied(&mut self, node: u16, name: Bytes, value: Option<Bytes>) {
+        set(self.records.entry(node).or_default(), name.clone(), value);
+        self.pending.remove(&(node, name.clone()));
+        self.applied.insert((node, name));
     }
 
     fn decode(snapshot: &Snapshot) -> State {
@@ -71,6 +96,7 @@ impl State {
             common: split(records.remove(&ALL_NODES).unwrap_or_default()),
             records: records.into_iter().map(|(node, record)| (node, split(record))).collect(),
             pending: pending.collect(),
+            applied: by_node(APPLIED).map(|(node, name, _)| (node, name)).collect(),
         }
     }
 
@@ -83,6 +109,7 @@ impl State {
         for ((node, name), PendingEdit { former, replaces }) in self.pending {
             entries.insert(key(EDITED, node, name), (former.as_deref(), replaces.as_deref()).to_wire().into());
         }
+        entries.extend(self.applied.into_iter().map(|(node, name)| (key(APPLIED, node, name), Bytes::default())));
         entries
     }
 }

@@ -8,6 +8,7 @@ use corering_exec::config::find_parameter;
 
 use super::*;
 use crate::catalog::records::{Arrival, Update, setting_edits, to_entries, user_edits};
+use crate::catalog::snapshot::Bytes;
 
 fn parser() -> Users {
     Users::new(Arc::new(Catalog::new(Vec::new(), Vec::new())))
@@ -121,6 +122,7 @@ impl Model {
         let mut edits = record_file(&self.catalog, &self.seen_from(node), &users, &file, event);
         if event == FileEvent::Loaded {
             edits.extend(user_edits(&users, &users.read_file(&file).unwrap()));
+            keep_moving_password(&self.catalog, &mut edits);
         }
         self.commit(edits);
     }
@@ -211,6 +213,12 @@ fn a_file_that_has_taken_effect_is_not_applied_again_and_can_be_taken_back() {
         ("set 0 u ~b, save 0, copy 12, poll 12, set 0 u, start 012", ""),
         ("set 0 u, save 0, poll 12, roll 012 u ~a", ""),
         ("set 0 u ~b, edit 012 u ~a ~b, poll 012, roll 012 u ~a", "~a"),
+        ("set 0 u ~b, save 0, set 0 u ~c, save 12, roll 012 u ~a", "~a"),
+        ("set 0 u ~b, save 0, set 0 u ~c, copy 12, poll 12, roll 012 u ~a", "~a"),
+        ("set 0 u ~b, save 0, copy 12, poll 1, set 0 u, start 2", ""),
+        ("set 0 u ~b, save 0, set 0 u, copy 12, start 012", ""),
+        ("set 0 u, save 0, set 0 u ~b, roll 12 u", ""),
+        ("set 0 u, edit 012 u, poll 012, roll 012 u ~a", ""),
         ("edit 012 u ~b, poll 012", "~a"),
         ("edit 012 u ~b, poll 012, start 012", "~b"),
     ];
@@ -232,6 +240,12 @@ fn the_password_of_default_and_its_rules_are_edited_separately() {
         ("set 0 pass b, save 012, roll 012 default on >c", "on >c"),
         ("set 0 default resetpass >b, roll 012 pass c", "on >c ~* &*"),
         ("roll 012 pass", "on nopass ~* &*"),
+        ("roll 01 pass b, set 0 default resetpass >c, remove 2", "on >c ~* &*"),
+        // The password moves from the rules to `requirepass`.
+        ("edit 012 pass, roll 012 default on >b, edit 012 default, roll 0 pass b, load 1", "on >b ~* &*"),
+        ("edit 012 pass, roll 012 default on >b, edit 012 default, load 0, roll 012 pass b", "on >b ~* &*"),
+        ("roll 012 default on >b, edit 012 default, roll 0 pass b, load 0", "on >b ~* &*"),
+        ("roll 012 default on >b, edit 012 default, roll 0 pass c, load 0, roll 12 pass c", "on >c ~* &*"),
         // Half of an edit gives nothing to clients without a password.
         ("edit 012 pass, roll 01 default on nopass, roll 2 default on nopass ~k", "on >a ~* &*"),
         ("roll 012 pass, roll 01 default on >b ~k, roll 2 default on >c ~k", "on >b ~k"),
