@@ -31,13 +31,15 @@ pub struct AclFile {
 }
 
 impl AclFile {
-    pub fn new(path: &Path, text: Vec<u8>) -> AclFile {
-        AclFile { name: redacted_path(path), text }
+    pub fn new(name: String, text: Vec<u8>) -> AclFile {
+        AclFile { name, text }
     }
 
     pub fn read(path: &Path) -> Result<AclFile, String> {
-        let failed = |error| format!("Error loading ACLs, opening file '{}': {error}", redacted_path(path));
-        Ok(AclFile::new(path, std::fs::read(path).map_err(failed)?))
+        let name = redacted_path(path);
+        let text =
+            std::fs::read(path).map_err(|error| format!("Error loading ACLs, opening file '{name}': {error}"))?;
+        Ok(AclFile::new(name, text))
     }
 }
 

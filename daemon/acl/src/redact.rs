@@ -3,7 +3,7 @@
 use std::path::Path;
 
 /// The path of a file with secrets, for a message. A value that does not look like a path may be
-/// the file's content, pasted by mistake, and is not shown.
+/// the file's content, pasted by mistake, and is not shown. This may wait for the file system.
 pub fn redacted_path(path: &Path) -> String {
     let is_extension =
         |text: &str| (1..=4).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphabetic());

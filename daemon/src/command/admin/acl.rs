@@ -322,7 +322,8 @@ fn save<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
             catalog::commit_in_root(session, request, &catalog, |_| Ok((Edits::new(), ()))).await?;
         }
         let users = Arc::clone(&session.accounts().users());
-        let (path_text, saved) = (path.display().to_string(), AclFile::new(&path, users.to_text()));
+        let path_text = path.display().to_string();
+        let saved = AclFile::new(path_text.clone(), users.to_text());
         if let Err(error) = on_own_thread(move || users.write_file(&path)).await.flatten() {
             tracing::warn!(error.message = %error, "cannot write the ACL file {path_text}");
             return Err(FAILED);

@@ -28,7 +28,7 @@ fn setting(name: &str) -> Option<corering_exec::config::ConfigParameter> {
 impl Files {
     fn acl(&self) -> AclFile {
         let lines = Vec::from_iter(self.users.iter().map(|(name, rules)| format!("user {name} {rules}")));
-        AclFile::new("acl".as_ref(), lines.join("\n").into())
+        AclFile::new("acl".into(), lines.join("\n").into())
     }
 
     fn entries(&self) -> Entries {
