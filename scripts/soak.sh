@@ -174,9 +174,10 @@ soak_sim() {
 
 soak_crashes() {
     draw_first_seed
-    # Without SIM_SEEDS, these try only a sample of their crash points.
+    # Without SIM_SEEDS, these try only a sample of their crash points. The skipped ones need many seeds to see every outcome.
     NEXTEST_PROFILE=soak SIM_SEEDS="$first..$((first + 2))" bash scripts/cargo.sh test corering-engine --test sim --test anchor -- \
-        {backup,bulk_load,collections,encryption,eviction,growth,logged_load,range_deletes,reshard}::
+        {backup,bulk_load,collections,encryption,eviction,growth,logged_load,range_deletes,reshard}:: \
+        --skip a_close_during_the_commit --skip a_disk_fault_leaves
 }
 
 soak_kills() {

@@ -175,6 +175,10 @@ async fn check(ctx: RunContext<Model>) -> Result<(), String> {
             return Err(format!("the database has round {found}, {model:?}"));
         }
         ctx.model.borrow_mut().acknowledged = found;
+        if found == 0 {
+            // The backup of an empty database would look like an incomplete one.
+            write_round(&engine, &ctx.model).await?;
+        }
         // The next backup resumes where the crashed one stopped.
         back_up(&ctx, &engine).await
     };

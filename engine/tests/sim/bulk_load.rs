@@ -345,10 +345,10 @@ fn a_close_during_the_commit_keeps_exactly_an_acknowledged_load() {
             let start = async |engine: &Engine| {
                 let load = fill(&engine.client(), 2).await.map_err(text)?;
                 let (monitor, commit) = (load.monitor(), load.commit());
-                while monitor.progress().phase == LoadPhase::Merging && seed > 2 {
+                while monitor.progress().phase == LoadPhase::Merging && seed % 32 > 2 {
                     timer.sleep(Duration::from_micros(50)).await;
                 }
-                timer.sleep(Duration::from_micros(seed * seed * seed)).await;
+                timer.sleep(Duration::from_micros((seed % 32).pow(3))).await;
                 Ok(commit)
             };
             match with_engine(&host, options(3), start).await?.await {
@@ -372,7 +372,7 @@ fn a_backup_beside_a_commit_has_all_of_the_load_or_nothing() {
             let timer = sim.executor("timer");
             let body = async |engine: &Engine| {
                 let commit = fill(&engine.client(), 1).await.map_err(text)?.commit();
-                timer.sleep(Duration::from_micros(seed * seed * 20)).await;
+                timer.sleep(Duration::from_micros((seed % 32).pow(2) * 20)).await;
                 let backup = engine.backup_async("backup").await.map_err(text)?;
                 Ok(backup.at >= commit.await.map_err(text)?)
             };
@@ -396,7 +396,7 @@ fn a_full_disk_fails_the_load_and_not_the_database() {
                 let client = engine.client();
                 fill(&client, 1).await.map_err(text)?.commit().await.map_err(text)?;
                 let used = sim.disk(|disk| disk.bytes_used());
-                sim.set_capacity(Some(used + (3 << 20) + seed * (100 << 10)));
+                sim.set_capacity(Some(used + (3 << 20) + seed % 4 * (100 << 10)));
                 let order = if seed.is_multiple_of(2) { LoadOrder::Sorted } else { LoadOrder::Unsorted };
                 let (mut load, mut rng) = (client.load(order).map_err(text)?, seed);
                 let mut refusal = None;
@@ -446,7 +446,7 @@ fn a_disk_fault_leaves_the_load_complete_or_absent_as_reported() {
             let client = engine.client();
             let outcome = async {
                 fill(&client, 1).await.map_err(text)?.commit().await.map_err(text)?;
-                sim.add_fault(FaultRule::new(files, fault, Trigger::Nth(seed / FAULTS.len() as u64)));
+                sim.add_fault(FaultRule::new(files, fault, Trigger::Nth(seed % 64 / FAULTS.len() as u64)));
                 let committed = async { fill(&client, 3).await?.commit().await }.await;
                 sim.set_faults_enabled(false);
                 expect_generation(&client, if committed.is_ok() { 3 } else { 1 }).await?;

@@ -178,7 +178,7 @@ fn a_close_during_the_commit_keeps_exactly_an_acknowledged_load() {
         let start = async |engine: &Engine| {
             fill(&engine.client(), 1).await.map_err(text)?.commit().await.map_err(text)?;
             let commit = fill(&engine.client(), 3).await.map_err(text)?.commit();
-            sim.executor("timer").sleep(Duration::from_micros(sim.seed().pow(3))).await;
+            sim.executor("timer").sleep(Duration::from_micros((sim.seed() % 48).pow(3))).await;
             Ok(commit)
         };
         let commit = with_engine(&host, options(2), start).await?;
@@ -205,7 +205,7 @@ fn a_disk_fault_leaves_the_load_complete_or_absent_as_reported() {
         let committed = async {
             fill(&engine.client(), 1).await?.commit().await?;
             let load = fill(&engine.client(), 3).await?;
-            sim.add_fault(FaultRule::new(files, fault, Trigger::Nth(sim.seed() / FAULTS.len() as u64)));
+            sim.add_fault(FaultRule::new(files, fault, Trigger::Nth(sim.seed() % 72 / FAULTS.len() as u64)));
             load.commit().await
         };
         let committed = committed.await;

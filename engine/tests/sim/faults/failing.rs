@@ -112,7 +112,7 @@ fn run_journal_failure(seed: u64) -> Result<u64, String> {
         let (sim, host, model) = (sim.clone(), sim.host(), Rc::clone(&model));
         async move {
             let engine = open(&host).await.map_err(error_text)?;
-            sim.set_faults(Faults::new([FaultRule::new("journal", fault, Trigger::Nth(seed / 3))]));
+            sim.set_faults(Faults::new([FaultRule::new("journal", fault, Trigger::Nth(seed % 24 / 3))]));
             for n in 0..4 * KEYS {
                 write(&engine, &model, n % KEYS, Some(n), 100).await.map_err(error_text)?;
                 verify_strictly(&engine, &model)?;
