@@ -59,6 +59,7 @@ pub struct LiveAccess {
     pub(crate) configured: Access,
     /// What `ACL LOAD` or `ACL SAVE` has last read or written without a catalog.
     pub(crate) acl_file: Mutex<Option<AclFile>>,
+    acl_file_lock: Mutex<Weak<()>>,
     last: Mutex<Access>,
     service: Mutex<Option<Weak<dyn ClientService>>>,
 }
@@ -68,9 +69,16 @@ impl LiveAccess {
         LiveAccess {
             configured: access.clone(),
             acl_file: Mutex::default(),
+            acl_file_lock: Mutex::default(),
             last: Mutex::new(access),
             service: Mutex::default(),
         }
+    }
+
+    /// Excludes other commands from the ACL file, until the result and its clones are dropped.
+    pub fn try_lock_acl_file(&self) -> Option<Arc<()>> {
+        let mut holder = self.acl_file_lock.lock();
+        (holder.strong_count() == 0).then(Arc::default).inspect(|lock| *holder = Arc::downgrade(lock))
     }
 
     pub fn remember_acl_file(&self, file: AclFile) {

@@ -349,6 +349,24 @@ fn a_change_to_a_user_closes_only_the_affected_connections() {
 }
 
 #[test]
+fn a_save_is_not_overwritten_by_an_earlier_one() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let server = Server::standalone(&["--aclfile", file.path().to_str().unwrap()]);
+    let mut clients = [(); 4].map(|()| server.client());
+    for round in 1..=30 {
+        std::thread::scope(|scope| {
+            for (number, client) in clients.iter_mut().enumerate() {
+                scope.spawn(move || {
+                    client.ok(&format!("ACL SETUSER {round}-{number}"));
+                    client.ok("ACL SAVE");
+                });
+            }
+        });
+        assert_eq!(std::fs::read_to_string(&file).unwrap().lines().count(), 1 + round * clients.len());
+    }
+}
+
+#[test]
 fn an_acl_file_is_loaded_saved_and_rejected_as_a_whole() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("users.acl");

@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corering_acl as acl;
 use corering_acl::{AclFile, Selector, Users};
@@ -283,9 +284,19 @@ fn acl_file(session: &Session) -> Result<PathBuf, CommandError> {
     session.settings().aclfile.clone().ok_or(NO_FILE)
 }
 
+/// Otherwise a slow save or load could overwrite the result of a later one.
+async fn lock_acl_file(session: &Session) -> Arc<()> {
+    loop {
+        match session.shared().access.try_lock_acl_file() {
+            Some(lock) => return lock,
+            None => session.thread().executor.sleep(Duration::from_millis(2)).await,
+        }
+    }
+}
+
 fn load<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let path = acl_file(session)?;
+        let (path, _lock) = (acl_file(session)?, lock_acl_file(session).await);
         let failed = |reason: String| error_from_parts(&[b"ERR ", reason.trim_end().as_bytes()]);
         let file = on_own_thread(move || AclFile::read(&path)).await.unwrap_or_else(|error| Err(error.to_string()));
         let file = file.map_err(failed)?;
@@ -316,7 +327,7 @@ fn save<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
         "ERR There was an error trying to save the ACLs. Please check the server logs for more information",
     );
     Box::pin(async move {
-        let path = acl_file(session)?;
+        let (path, lock) = (acl_file(session)?, lock_acl_file(session).await);
         if let Scope::Cluster(catalog) = catalog::scope(session) {
             // An empty change succeeds only once this node has the latest users.
             catalog::commit_in_root(session, request, &catalog, |_| Ok((Edits::new(), ()))).await?;
@@ -324,7 +335,9 @@ fn save<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
         let users = Arc::clone(&session.accounts().users());
         let path_text = path.display().to_string();
         let saved = AclFile::new(path_text.clone(), users.to_text());
-        if let Err(error) = on_own_thread(move || users.write_file(&path)).await.flatten() {
+        // The write may outlive this connection.
+        let held = Arc::clone(&lock);
+        if let Err(error) = on_own_thread(move || users.write_file(&path).map(|()| drop(held))).await.flatten() {
             tracing::warn!(error.message = %error, "cannot write the ACL file {path_text}");
             return Err(FAILED);
         }
