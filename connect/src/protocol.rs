@@ -411,8 +411,20 @@ impl Request<'_> {
         }
     }
 
+    /// Whether it gives back something that others may be waiting for.
     pub fn is_release(&self) -> bool {
-        matches!(self, Request::Lock { op: LockOp::Release { .. }, .. })
+        match self {
+            Request::Lock { op, .. } => matches!(op, LockOp::Release { .. }),
+            Request::Session { op } => matches!(op, SessionOp::End { .. }),
+            Request::Service { op, .. } => op.is_release(),
+            _ => false,
+        }
+    }
+
+    /// Programs make these calls because a deadline has passed, so that must not refuse them.
+    pub fn cleans_up(&self) -> bool {
+        self.is_release()
+            || matches!(self, Request::Tx { op: TxOp::Rollback | TxOp::RollbackTo { .. } | TxOp::Release { .. }, .. })
     }
 
     /// The object whose state is unknown if this call gets no reply.

@@ -204,6 +204,14 @@ impl Prepared {
 }
 
 impl ServiceOp<'_> {
+    pub(crate) fn is_release(&self) -> bool {
+        match self {
+            Self::Queue { op, .. } => matches!(op, QueueOp::Release { .. }),
+            Self::Saga { op, .. } => matches!(op, SagaOp::Release { .. }),
+            Self::Cache { op, .. } => matches!(op, CacheOp::Abandon { .. }),
+        }
+    }
+
     pub fn prepare(self) -> Result<Prepared> {
         match self {
             ServiceOp::Queue { name, op } => op.prepare(name),

@@ -677,7 +677,8 @@ public:
         void pause(std::uint64_t again, std::uint32_t attempt) const { (void)try_pause(again, attempt).value(); }
         /// Runs `f(transaction &)`, commits, and returns the result of `f`. Retries after a
         /// `corering::error` caused by contention. Any other exception propagates, as does any
-        /// after an unknown outcome or after `f` itself committed.
+        /// after an unknown outcome or after `f` itself committed. It commits whatever `f` returns:
+        /// use `try_transact` to roll back on a failed `result`.
         template <class F>
         auto transact(F f, transaction_options options = {}) -> decltype(f(std::declval<transaction &>())) {
             return retry(options, [&](transaction &tx) {

@@ -755,3 +755,32 @@ def test_overlapping_deadlines_end_with_their_blocks(server: Server) -> None:
             later.enter_context(corering.deadline(0.01))
         time.sleep(0.02)
         assert db.incr(b"n") == 1
+
+
+def test_blocks_clean_up_after_their_deadline(server: Server) -> None:
+    def pass_deadline() -> bytes:
+        late.enter_context(corering.deadline(0))
+        return b"late"
+
+    with corering.connect(server.url) as db:
+        late = contextlib.ExitStack()
+        # If the rollback's reply is slow, the whole transaction fails instead.
+        with contextlib.suppress(corering.ConflictError), db.transaction() as tx, pytest.raises(corering.Error), late, tx.savepoint():
+            tx.put(b"undone", b"")
+            tx.put(b"refused", pass_deadline())
+        assert b"undone" not in db
+
+        for fails_in_block in True, False:
+            with pytest.raises(corering.DisconnectedError), late, db.transaction(timeout=600) as tx:
+                tx.get_for_update(b"locked")
+                pass_deadline()
+                if fails_in_block:
+                    tx.get(b"refused")
+            with db.transaction(timeout=20) as other:
+                assert other.get_for_update(b"locked") is None
+
+        with db.watch(key=b"ephemeral") as changes:
+            with contextlib.suppress(corering.Error), late, db.session(ttl=600) as session:
+                db.put(b"ephemeral", b"", session=session)
+                pass_deadline()
+            assert all(changes.next(timeout=20) for _ in range(2))

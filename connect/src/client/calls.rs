@@ -112,7 +112,7 @@ impl Calls {
         }
     }
 
-    /// Reports the selected calls on locks as unknown, but keeps them going until `deadline`.
+    /// Reports the selected acquires and releases as unknown, but keeps them going until `deadline`.
     /// Otherwise a session that is kept alive could hold a lock for ever without knowing it.
     pub fn detach(
         &mut self,

@@ -218,7 +218,7 @@ impl Channel {
         request.encode(&mut bytes);
         let mut wait_until = now.checked_add(wait);
         let deadline = match DEADLINE.get() {
-            Some(deadline) if deadline < now + REPLY_MARGIN && request.is_release() => Some(now + REPLY_MARGIN),
+            Some(deadline) if deadline < now + REPLY_MARGIN && request.cleans_up() => Some(now + REPLY_MARGIN),
             Some(deadline) if deadline <= now => return Err(Error::disconnected("the deadline has passed")),
             Some(deadline) => {
                 wait_until = Some(now + wait.min((deadline - now).saturating_sub(REPLY_MARGIN)));

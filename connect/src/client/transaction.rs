@@ -129,9 +129,18 @@ impl Transaction {
             TxOp::Usage => Ok(()),
             _ => self.check_open(),
         };
+        let ends = matches!(op, TxOp::Commit | TxOp::Prepare { .. });
         let object = is_open.and_then(|()| self.object(|| op.slot()));
         let request = Request::Tx { object: object.as_ref().map_or(0, |object| object.id), op };
-        self.channel.track(&request, object.and_then(|object| object.channel.start(&request, wait, false)))
+        let start = |object: &Object| {
+            let started = object.channel.start(&request, wait, false);
+            if started.is_err() && ends {
+                // No rollback can follow, so its key locks would stay.
+                object.free();
+            }
+            started
+        };
+        self.channel.track(&request, object.and_then(start))
     }
 
     pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
