@@ -687,3 +687,11 @@ def test_an_inner_block_does_not_revive_a_lost_lock(db: corering.Database, mode:
             assert db.lock_info("a") == []
     with inner:
         assert inner.held
+
+
+def test_a_helper_thread_does_not_guard_with_the_next_holders_token(db: corering.Database) -> None:
+    with ThreadPoolExecutor(1) as rival, ThreadPoolExecutor(1) as helper, db.lock("l", lease=0.05) as lock:
+        assert rival.submit(lock.acquire).result()
+        assert helper.submit(lambda: lock.token).result() == lock.token < rival.submit(lambda: lock.token).result()
+        with pytest.raises(corering.FencedError):
+            helper.submit(lambda: db.put(b"k", b"stale", guard=lock)).result()

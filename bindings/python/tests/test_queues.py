@@ -7,6 +7,7 @@ import contextlib
 import inspect
 import signal
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Callable
 
@@ -176,3 +177,20 @@ def test_a_message_that_nobody_saw_costs_no_attempt(db: corering.Database, endin
 
     asyncio.run(main())
     assert jobs.dead_letters() == [] and [(got.id, got.attempt) for got in jobs.receive(2, timeout=0)] == [(one.id, 1) for one in sent]
+
+
+def test_a_generator_may_reuse_its_buffer(db: corering.Database) -> None:
+    def chunks() -> Iterator[bytearray]:
+        buffer = bytearray(1)
+        for byte in b"ab":
+            buffer[0] = byte
+            yield buffer
+
+    async def read() -> object:
+        async with aio.AsyncDatabase(db) as adb:
+            return await adb.multi_get(chunks())
+
+    db.queue("jobs").send_many(chunks())
+    assert [message.body for message in db.queue("jobs").receive(2)] == [b"a", b"b"]
+    db.update((chunk, chunk) for chunk in chunks())
+    assert db.multi_get(chunks()) == asyncio.run(read()) == [b"a", b"b"]

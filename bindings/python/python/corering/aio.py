@@ -56,6 +56,7 @@ from .settings import (
     Span,
     Stats,
     Value,
+    as_bytes,
     guard_list,
     milliseconds,
     pairs,
@@ -169,9 +170,9 @@ class AsyncDatabase(Completions):
             await self._load(key, keyspace)
         return self._db.type(key, keyspace=keyspace)
 
-    async def multi_get(self, keys: list[BytesLike], *, keyspace: KeyspaceLike = 0) -> list[Optional[bytes]]:
+    async def multi_get(self, keys: Iterable[BytesLike], *, keyspace: KeyspaceLike = 0) -> list[Optional[bytes]]:
         """Returns the values of many keys, in their order; None for a missing key."""
-        keys = list(keys)
+        keys = [as_bytes(key) for key in keys]
         if not self._db._remote:
             with contextlib.suppress(BusyError):
                 return self._resident.multi_get(keys, keyspace=keyspace)

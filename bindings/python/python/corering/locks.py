@@ -293,7 +293,7 @@ class Lock:
     `guard`.
 
     Threads may share a lock from `Database.lock`, like a `threading.Lock`: each thread has its own
-    hold.
+    hold. A thread that passes the lock on to other threads needs an object of its own.
     """
 
     def __init__(
@@ -356,7 +356,11 @@ class Lock:
     @property
     def token(self) -> int:
         """The fencing token: larger than that of every earlier grant."""
-        return self._held().token
+        hold, source = self._held(), self._session_source
+        if isinstance(source, Parties) and hold.session is not source.current():
+            # This thread may work for any open block, so it must not get the token of that block's successor.
+            hold = next((other for other in list(self._holds) if other.block), hold)
+        return hold.token
 
     @property
     def held(self) -> bool:

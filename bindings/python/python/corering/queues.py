@@ -34,7 +34,7 @@ def _array(field: str, of: str, items: list[Any]) -> dict[str, Any]:
     return {field: Array(of, items), "count": len(items)}
 
 
-def _outgoing(*messages: NewMessage) -> dict[str, Any]:
+def _outgoing(messages: Iterable[NewMessage]) -> dict[str, Any]:
     return _array("messages", "corering_mq_new_message", [message._fields() for message in messages])
 
 
@@ -91,12 +91,12 @@ class _Queue(Service):
         A later send with the same `dedup_id`, within the deduplication window, sends nothing.
         Messages with the same `ordering_key` are delivered in order, one at a time.
         """
-        message = _outgoing(NewMessage(body, delay, dedup_id, ordering_key))
+        message = _outgoing([NewMessage(body, delay, dedup_id, ordering_key)])
         return self._write(lib.CORERING_MQ_SEND, lambda reply: queue_types.sent(reply)[0], **message)
 
     def _send_many(self, messages: Iterable[Union[Buffer, NewMessage]]) -> Call[list[Sent]]:
         """Sends 1 to 1000 messages, in order and atomically."""
-        outgoing = _outgoing(*(one if isinstance(one, NewMessage) else NewMessage(one) for one in messages))
+        outgoing = _outgoing(one if isinstance(one, NewMessage) else NewMessage(one) for one in messages)
         return self._write(lib.CORERING_MQ_SEND, queue_types.sent, **outgoing)
 
     def _poll(self, kind: int, decode: Callable[[Any], T], count: int, timeout: Optional[Span], visibility: Optional[Span]) -> Call[T]:
@@ -153,7 +153,7 @@ class _Queue(Service):
         Returns false if the id is prepared or committed already. Raises `WrongStateError` if it was
         rolled back.
         """
-        message, check_ms = _outgoing(NewMessage(body, delay, dedup_id, ordering_key)), pause_ms(check_after, "check_after", zero=1)
+        message, check_ms = _outgoing([NewMessage(body, delay, dedup_id, ordering_key)]), pause_ms(check_after, "check_after", zero=1)
         return self._write(lib.CORERING_MQ_PREPARE, flag, transaction_id=encode_name(transaction_id), visibility_ms=check_ms, **message)
 
     def _commit(self, transaction_id: Name) -> Call[Sent]:
