@@ -414,15 +414,19 @@ impl Iter {
         // The key may be that of an entry of this iterator, whose block the seek can free.
         let key = key.map(<[u8]>::to_vec);
         self.scan.release();
-        (self.failed, self.left, self.place) = (None, self.limit, Place::Elsewhere);
+        let restarted = (None, self.limit, Place::Elsewhere);
         match &mut self.scan {
             Source::Stored(scan) => {
+                (self.failed, self.left, self.place) = restarted;
                 scan.restart(step.direction(self.order), key.as_deref().map_or(Bound::Unbounded, Bound::Included))?;
                 let is_found = skip_entry(scan, self.short_fill_flags)?;
                 scan.unread();
                 Ok(is_found)
             }
-            Source::Paged(pages) => pages.seek(step, key.as_deref()),
+            // If this fails, the pages stay where they are.
+            Source::Paged(pages) => {
+                pages.seek(step, key.as_deref()).inspect(|_| (self.failed, self.left, self.place) = restarted)
+            }
         }
     }
 

@@ -98,8 +98,8 @@ impl Pages {
     /// Finds the first entry from `key`, or from an end of the range, in the direction of `step`.
     /// Returns whether there is one.
     pub(crate) fn seek(&mut self, step: Step, key: Option<&[u8]>) -> Result<bool, Failure> {
-        self.from = key.map_or(Position::Edge, |key| Position::At { key: key.to_vec() });
-        let (found, _) = self.fetch(step, 1)?;
+        let from = key.map_or(Position::Edge, |key| Position::At { key: key.to_vec() });
+        let (found, _) = self.fetch(from, step, 1)?;
         (self.page, self.at, self.read_ahead) = (found, 0, ReadAhead::Off);
         Ok(!self.page.is_empty())
     }
@@ -143,7 +143,7 @@ impl Pages {
             }
             ReadAhead::Finished => return Ok(false),
         };
-        let (page, is_last) = self.fetch(self.step, len)?;
+        let (page, is_last) = self.fetch(self.from.clone(), self.step, len)?;
         if let ReadAhead::Entries(len) = self.read_ahead {
             self.read_ahead = match is_last {
                 true if page.is_empty() => ReadAhead::Finished,
@@ -165,7 +165,7 @@ impl Pages {
     }
 
     /// Returns up to `len` entries, and whether the range ends after them.
-    fn fetch(&mut self, step: Step, len: usize) -> Result<(Vec<Entry>, bool), Failure> {
+    fn fetch(&mut self, from: Position, step: Step, len: usize) -> Result<(Vec<Entry>, bool), Failure> {
         let (txn, options) = (self.txn()?, &self.options);
         let mut tx = txn.as_ref().map(|txn| txn.lock()).transpose()?;
         match (&self.cursor, &mut tx) {
@@ -176,13 +176,15 @@ impl Pages {
             (None, Some(Remote(tx))) => self.cursor = Some(Remote(tx.cursor(options.clone())?)),
             _ => {}
         }
-        let from = std::mem::replace(&mut self.from, Position::Current);
         let request = PageRequest { from, is_backward: step == Step::Prev, len };
-        match (&mut self.cursor, &mut tx) {
-            (Some(Local(cursor)), Some(Local(tx))) => read_local(cursor, tx, request, options.strings_only),
-            (Some(Remote(cursor)), _) => Ok(cursor.page(request)?),
+        let page = match (&mut self.cursor, &mut tx) {
+            (Some(Local(cursor)), Some(Local(tx))) => read_local(cursor, tx, request, options.strings_only)?,
+            (Some(Remote(cursor)), _) => cursor.page(request)?,
             _ => unreachable!("a local cursor belongs to a local transaction"),
-        }
+        };
+        // After an error, the cursor may still be at the end of what it has read ahead.
+        self.from = Position::Current;
+        Ok(page)
     }
 }
 

@@ -784,3 +784,18 @@ def test_blocks_clean_up_after_their_deadline(server: Server) -> None:
                 db.put(b"ephemeral", b"", session=session)
                 pass_deadline()
             assert all(changes.next(timeout=20) for _ in range(2))
+
+
+@pytest.mark.parametrize("has_sought", [False, True])
+def test_a_cursor_stays_in_place_when_a_move_fails(server: Server, has_sought: bool) -> None:
+    with corering.connect(server.url) as db:
+        db.update({bytes([n]): b"" for n in range(100)})
+        for last in range(1, 40):
+            for step in 1, -1:
+                scan = db.scan()
+                assert not has_sought or scan.seek()
+                assert [next(scan).key[0] for _ in range(last + 1)][-1] == last
+                for move in scan.seek_back, scan.prev:
+                    with corering.deadline(0), pytest.raises(corering.DisconnectedError):
+                        move()
+                assert (next(scan) if step == 1 else scan.prev()) == (bytes([last + step]), b"")

@@ -129,7 +129,10 @@ class Scan(Iterator[E]):
 
     def _step_back(self) -> Optional[E]:
         raw = ffi.new("corering_entry *")
-        if unread := sum(1 for _ in self._ready):
+        ahead = list(self._ready)
+        # They are still needed if the move fails.
+        self._ready = iter(ahead)
+        if unread := len(ahead):
             # The library's iterator is ahead: move it back to the entry that was returned last.
             left, key = self._left + unread, self._cells[max(0, len(self._cells) - 2 * unread - 2)]
             if self._move_to(key, lib.CORERING_SEEK_AT_OR_AFTER):
