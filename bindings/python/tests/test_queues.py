@@ -188,7 +188,7 @@ def test_a_generator_may_reuse_its_buffer(db: corering.Database) -> None:
 
     async def read() -> object:
         async with aio.AsyncDatabase(db) as adb:
-            return await adb.multi_get(chunks())
+            return await adb.multi_get(chunks())  # type: ignore[arg-type]
 
     db.queue("jobs").send_many(chunks())
     assert [message.body for message in db.queue("jobs").receive(2)] == [b"a", b"b"]

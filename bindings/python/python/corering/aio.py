@@ -170,7 +170,7 @@ class AsyncDatabase(Completions):
             await self._load(key, keyspace)
         return self._db.type(key, keyspace=keyspace)
 
-    async def multi_get(self, keys: Iterable[BytesLike], *, keyspace: KeyspaceLike = 0) -> list[Optional[bytes]]:
+    async def multi_get(self, keys: list[BytesLike], *, keyspace: KeyspaceLike = 0) -> list[Optional[bytes]]:
         """Returns the values of many keys, in their order; None for a missing key."""
         keys = [as_bytes(key) for key in keys]
         if not self._db._remote:
