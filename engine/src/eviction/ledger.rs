@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use corering_base::canary::{Canary, planted};
 use corering_base::error::Error;
 use corering_base::ids::{CommitTs, Keyspace};
+use corering_base::now::Now;
 use corering_format::block::{EntryRef, Op};
 use corering_lsm::block_sample::BlockSampler;
 use corering_lsm::merge::Direction;
@@ -84,7 +85,11 @@ impl Ledger {
         self.evictable().includes(key.expiry)
             && self.usage.counts(key.expiry, key.version)
             && (shard.ephemerals.owner(self.keyspace, key.key).is_none() || planted(Canary::EvictEphemeralKey))
-            && !(shard.intents.any() && shard.intents.current().holds_write(self.keyspace, key.key))
+    }
+
+    /// A prepared transaction holds the key. It stays a candidate, because no write may follow the decision.
+    pub fn is_held(&self, shard: &ShardData<'_>, key: &[u8]) -> bool {
+        shard.intents.any() && shard.intents.current().holds_write(self.keyspace, key)
     }
 
     /// Brings the totals of all shards up to date.
@@ -157,8 +162,8 @@ impl Ledger {
     }
 
     /// Subtracts the keys that have expired.
-    pub fn expire(&mut self, now_ms: u64) {
-        self.is_stale |= !self.usage.advance(now_ms);
+    pub fn expire(&mut self, now: Now) {
+        self.is_stale |= !self.usage.advance(now);
         let live = self.evictable_size().keys;
         if let Some(list) = &mut self.list
             && self.measurements.is_empty()
@@ -264,6 +269,7 @@ impl Ledger {
         let (policy, accesses) = (self.budget.limit.policy, &self.caches.accesses);
         let mut ranked: Vec<_> = drawn
             .iter()
+            .filter(|(_, key)| !self.is_held(shard, key.key))
             .map(|(hash, key)| (key.rank(policy, *hash, accesses, rng.u64(..)), key.version, key.key))
             .collect();
         if ranked.len() > wanted {
@@ -289,7 +295,8 @@ impl Ledger {
             Op::Delete => None,
         };
         let accepts = |entry: &EntryRef<'a>| {
-            candidate(entry).is_some_and(|key| self.may_evict(shard, key) && shard.owns(key.key))
+            candidate(entry)
+                .is_some_and(|key| self.may_evict(shard, key) && shard.owns(key.key) && !self.is_held(shard, key.key))
         };
         let (sampler, mut drawn) = (BlockSampler::new(&shard.state, self.keyspace), Vec::new());
         for blocks in 0..BLOCKS_MAX {

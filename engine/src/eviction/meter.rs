@@ -306,8 +306,8 @@ impl Meter {
     }
 
     fn expire(&mut self, shard: &ShardData<'_>) {
-        let now_ms = shard.clock.wall_ms();
-        self.ledgers.values_mut().for_each(|ledger| ledger.expire(now_ms));
+        let now = shard.clock.now();
+        self.ledgers.values_mut().for_each(|ledger| ledger.expire(now));
     }
 
     /// The periodic upkeep.
@@ -392,6 +392,7 @@ impl Meter {
             let ledger = self.ledgers.get_mut(&keyspace).expect("checked above");
             let Ok(Change { hash, old, .. }) = change.inspect_err(|error| ledger.fail(error)) else { break };
             match old.filter(|(old, _)| old.version == version) {
+                Some(_) if ledger.is_held(shard, key) => {}
                 Some((ValueRef { expiry, .. }, bytes))
                     if ledger.may_evict(shard, Candidate { key, expiry, version }) =>
                 {
@@ -416,7 +417,7 @@ impl Meter {
     /// Adds this shard's share to the statistics of a keyspace.
     pub fn add_stats(&mut self, shard: &ShardData<'_>, keyspace: Keyspace, stats: &mut CacheStats) {
         let Some(ledger) = self.ledgers.get_mut(&keyspace) else { return };
-        ledger.expire(shard.clock.wall_ms());
+        ledger.expire(shard.clock.now());
         (stats.limit, stats.is_shared) = (Some(ledger.budget.limit), ledger.budget.is_shared);
         stats.is_measuring |= ledger.budget.is_measuring();
         stats.used_bytes += ledger.usage.total.bytes.max(0) as u64;

@@ -77,32 +77,44 @@ impl Usage {
     }
 
     /// Subtracts the groups that have expired. Returns false if the clock was set back, so that live
-    /// values may be missing.
-    pub fn advance(&mut self, now_ms: u64) -> bool {
-        let first_live = (now_ms + 1) >> self.width_log2;
+    /// values may be missing, or expired ones counted.
+    pub fn advance(&mut self, now: Now) -> bool {
+        let first_live = (now.unix_ms + 1) >> self.width_log2;
         self.horizon.unix_ms = self.horizon.unix_ms.max((first_live << self.width_log2).saturating_sub(1));
         while let Some(group) = self.groups.first_entry().filter(|group| *group.key() < first_live) {
             let expired = group.remove();
             self.total += -expired;
             self.expiring += -expired;
         }
-        self.horizon.unix_ms <= now_ms + SET_BACK_TOLERANCE_MS
+        // The clock may have jumped ahead and back since the last call.
+        let is_new = |ms: &u64| self.horizon.set_backs.iter().all(|known| known.latest_ms != *ms);
+        let shown = now.set_backs.iter().map(|back| back.latest_ms).filter(is_new);
+        shown.fold(self.horizon.unix_ms, u64::max) <= now.unix_ms + SET_BACK_TOLERANCE_MS
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use corering_base::now::{SetBack, SetBacks};
+
     use super::*;
+
+    #[test]
+    fn a_jump_ahead_and_back_needs_one_new_measurement() {
+        let now = Now { unix_ms: 100, set_backs: SetBacks::NONE.with(SetBack { up_to: CommitTs(1), latest_ms: 9000 }) };
+        assert!(!Usage::new(Now::at_ms(100)).advance(now));
+        assert!(Usage::new(now).advance(now));
+    }
 
     #[test]
     fn a_value_is_subtracted_once_whether_it_expires_or_is_deleted() {
         let (mut usage, size) = (Usage::default(), Size { keys: 1, bytes: 10 });
         (0..100).for_each(|ms| usage.add(Expiry(ms), CommitTs(1), size));
-        assert!(usage.advance(70) && usage.groups.len() <= GROUPS_MAX);
+        assert!(usage.advance(Now::at_ms(70)) && usage.groups.len() <= GROUPS_MAX);
         assert_eq!(usage.total.keys, 1 + 36, "the group from 64 ms on has not expired as a whole");
         (1..80).for_each(|ms| usage.add(Expiry(ms), CommitTs(1), -size));
         assert_eq!(usage.total.keys, 1 + 20);
-        assert!(usage.advance(5000) && !usage.advance(100));
+        assert!(usage.advance(Now::at_ms(5000)) && !usage.advance(Now::at_ms(100)));
         assert_eq!((usage.total, usage.expiring), (size, Size::default()));
     }
 }
