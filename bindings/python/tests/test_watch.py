@@ -347,3 +347,25 @@ def test_a_killed_member_is_removed_after_its_ttl(tmp_path: Path) -> None:
         lock = election.campaign(b"next", timeout=30)
         assert election.leader() == b"next"
         election.resign(lock)
+
+
+def test_a_prepared_transaction_delays_only_the_expiry_of_its_own_keys(db: corering.Database) -> None:
+    with db.watch(prefix=b"{t}") as watch:
+        db.put(b"{t}held", b"", ttl=2)
+        tx = db.transaction()
+        tx.put(b"{t}held", b"new")
+        tx.prepare("p")
+        db.put(b"{t}free", b"", ttl=2.5)
+        changes = (change for event in iter(lambda: watch.next(timeout=20), None) for change in event.changes)
+        assert any(change.key == b"{t}free" and change.value is None for change in changes)
+        db.rollback_prepared("p")
+
+
+def test_an_expiry_that_was_shortened_between_two_watches_is_reported(db: corering.Database) -> None:
+    with db.watch(key=b"k") as watch:
+        db.put(b"k", b"", ttl=3600)
+        next(watch)
+    version = db.put(b"k", b"", ttl=0.5)
+    time.sleep(0.1)
+    with db.watch(key=b"k", since=version) as watch:
+        assert (event := watch.next(timeout=20)) and event.changes[0].value is None

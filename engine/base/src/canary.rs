@@ -45,6 +45,8 @@ pub enum Canary {
     /// Watches receive one shard's changes regardless of commits in flight on other shards
     /// (`tests/sim/planted.rs`).
     DeliverEventsEarly,
+    /// A flush drops an expired value whose watches have not been told (`tests/sim/watch_expiry.rs`).
+    DropUnreportedExpiry,
     /// Compaction drops a range tombstone but keeps what it deleted (`tests/sim/planted.rs`).
     ForgetRangeDelete,
     /// Compaction drops pages of live collections (`tests/sim/planted.rs`).

@@ -85,6 +85,12 @@ impl Now {
         Now { set_backs, ..self }
     }
 
+    /// Returns a time by which only those values have expired that did so `ms` or more before this one.
+    pub fn earlier_by(self, ms: u64) -> Now {
+        let earlier = |back: SetBack| SetBack { latest_ms: back.latest_ms.saturating_sub(ms), ..back };
+        Now { unix_ms: self.unix_ms.saturating_sub(ms), set_backs: self.set_backs.iter().map(earlier).collect() }
+    }
+
     /// Returns whether a value with this expiry, written by commit `written`, has expired.
     #[inline]
     pub fn is_past(&self, expiry: Expiry, written: CommitTs) -> bool {

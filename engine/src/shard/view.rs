@@ -29,6 +29,8 @@ pub struct ShardView {
     pub in_flight: InFlight,
     /// A change listener is notified of changes before their writers are acknowledged.
     pub has_listener: AtomicBool,
+    /// The shard's changes go to watches.
+    pub(crate) is_watched: AtomicBool,
     poisoned: OnceLock<Arc<Poisoned>>,
     /// Deleted ranges that scans can skip.
     pub deleted_ranges: DeletedRanges,
@@ -48,6 +50,7 @@ impl ShardView {
             visible: Watermark::new(visible),
             in_flight: InFlight::default(),
             has_listener: AtomicBool::new(false),
+            is_watched: AtomicBool::new(false),
             poisoned: OnceLock::new(),
             deleted_ranges: DeletedRanges::default(),
             services: ServiceState::default(),

@@ -24,6 +24,7 @@ use corering_runtime::Executor;
 use super::hub::WatchHub;
 use super::{Change, WatchKeys, WatchSelection, What};
 use crate::client::{Client, ScanRange, WriteOptions};
+use crate::prepared::is_intent_conflict;
 use crate::shard::tx::ExpiryCheck;
 
 /// Maximum number of keys in one batch of deletes.
@@ -52,9 +53,10 @@ impl Expiries {
         }
     }
 
-    /// Records an expiry that was found in storage, unless the key already has a newer entry.
-    pub fn insert_if_absent(&mut self, keyspace: Keyspace, key: &[u8], expiry: Expiry) {
-        if !self.by_key.contains_key(&(keyspace, Box::from(key))) {
+    /// Records an expiry that was found in storage, unless the key is due earlier. An entry may be
+    /// outdated, because the key was not watched for a while.
+    pub fn schedule(&mut self, keyspace: Keyspace, key: &[u8], expiry: Expiry) {
+        if self.by_key.get(&(keyspace, Box::from(key))).is_none_or(|at_ms| expiry.0 < *at_ms) {
             self.set(keyspace, key, expiry);
         }
     }
@@ -155,7 +157,6 @@ async fn scan_prefix(
     scan: &ExpiryScan,
     prefix: &[u8],
 ) -> Result<()> {
-    // Newest first: of several versions of a key, the first one recorded wins.
     for table in std::iter::once(&state.active).chain(&state.sealed).filter(|table| table.has_expiring()) {
         let mut entries = table.entries_so_far().peekable();
         while entries.peek().is_some() {
@@ -172,6 +173,7 @@ async fn scan_prefix(
     let range: Range = ScanRange { lower: Bound::Included(scan.keys.lower.clone()), upper, ..of_prefix }.into();
     for run in state.tables.runs() {
         let mut cursor = Source::Run(run.clone()).cursor()?;
+        cursor.skip_damaged_blocks();
         range.seek_to_start(&mut cursor)?;
         loop {
             let (mut examined, mut found) = (0, Vec::new());
@@ -215,6 +217,10 @@ pub async fn delete_expired(
             match result.await {
                 Ok(ExpiryCheck::NotExpired { until: Some(expiry) }) => hub.reschedule_expiry(watched, expiry),
                 Ok(ExpiryCheck::Removed | ExpiryCheck::NotExpired { until: None }) => {}
+                // The other keys must not wait for the decision of a prepared transaction.
+                Err(error) if is_intent_conflict(&error) => {
+                    hub.reschedule_expiry(watched, Expiry::at_ms(client.clock().wall_ms() + RETRY.as_millis() as u64))
+                }
                 Err(error) if error.is_retryable() => retries.push(watched),
                 Err(Error::Closed) => return,
                 Err(error) => tracing::warn!(%error, "cannot delete an expired key; its watches are not notified"),
@@ -244,8 +250,9 @@ mod tests {
         for change in [put(b"a", 10), put(b"b", 30), put(b"a", 20), put(b"c", 5), put(b"never", 0), put(b"c", 0)] {
             expiries.record_change(&change);
         }
-        expiries.insert_if_absent(Keyspace(0), b"a", Expiry(1));
-        expiries.insert_if_absent(Keyspace(1), b"a", Expiry(15));
+        expiries.schedule(Keyspace(0), b"a", Expiry(25));
+        expiries.schedule(Keyspace(1), b"a", Expiry(99));
+        expiries.schedule(Keyspace(1), b"a", Expiry(15));
         assert_eq!((expiries.next_ms(), expiries.len()), (Some(15), 3));
         let keys = |watched_keys: Vec<Arc<WatchedKey>>| -> Vec<(u16, Vec<u8>)> {
             watched_keys.iter().map(|watched| (watched.0.0, watched.1.to_vec())).collect()
@@ -253,8 +260,7 @@ mod tests {
         assert_eq!(keys(expiries.take_due(20)), [(1, b"a".to_vec()), (0, b"a".to_vec())]);
         expiries.record_change(&Change { what: What::Deleted, ..put(b"b", 1) });
         assert_eq!((expiries.next_ms(), expiries.len()), (None, 0));
-        (0..DELETE_BATCH_MAX as u64 + 1)
-            .for_each(|n| expiries.insert_if_absent(Keyspace(0), &n.to_be_bytes(), Expiry(n + 1)));
+        (0..DELETE_BATCH_MAX as u64 + 1).for_each(|n| expiries.schedule(Keyspace(0), &n.to_be_bytes(), Expiry(n + 1)));
         assert_eq!((expiries.take_due(u64::MAX).len(), expiries.len()), (DELETE_BATCH_MAX, 1));
     }
 }

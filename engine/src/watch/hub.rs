@@ -215,7 +215,7 @@ impl WatchHub {
         }
         let any = !found.is_empty();
         for (key, expiry) in found {
-            state.expiries.insert_if_absent(scan.keyspace, &key, expiry);
+            state.expiries.schedule(scan.keyspace, &key, expiry);
         }
         drop(state);
         if any {
@@ -226,7 +226,7 @@ impl WatchHub {
 
     /// Reschedules a key that turned out to expire at another time.
     pub fn reschedule_expiry(&self, watched_key: &WatchedKey, expiry: Expiry) {
-        self.state.lock().expiries.insert_if_absent(watched_key.0, &watched_key.1, expiry);
+        self.state.lock().expiries.schedule(watched_key.0, &watched_key.1, expiry);
         self.wake.set();
     }
 

@@ -52,6 +52,7 @@ mod txn;
 mod txn_history;
 mod wal;
 mod watch;
+mod watch_expiry;
 #[path = "../support/workload.rs"]
 mod workload;
 

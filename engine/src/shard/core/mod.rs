@@ -582,6 +582,7 @@ impl ShardCore {
 
     /// Starts publishing commits to the watch hub.
     pub fn start_feed(&mut self, hub: &Arc<WatchHub>, round: u64) {
+        self.view.is_watched.store(true, Ordering::Relaxed);
         match &mut self.feed {
             Some(feed) => feed.start_watching(round),
             None => self.feed = Some(Box::new(Feed::new(Arc::clone(hub), self.view.id, round))),
@@ -590,7 +591,10 @@ impl ShardCore {
 
     /// Stops publishing to the hub, because no watch of this round or an earlier one remains.
     pub fn stop_feed(&mut self, round: u64) {
-        self.feed.take_if(|feed| feed.round <= round && feed.stop_watching());
+        if self.feed.as_ref().is_some_and(|feed| feed.round <= round) {
+            self.view.is_watched.store(false, Ordering::Relaxed);
+            self.feed.take_if(|feed| feed.stop_watching());
+        }
     }
 
     /// Sets the change listener that is notified of commits. `None` removes it.

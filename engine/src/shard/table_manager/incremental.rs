@@ -191,12 +191,6 @@ impl TableManager {
         Ok((tables, has_more.then_some(next)))
     }
 
-    /// What has expired by this time has expired for every reader.
-    pub fn expiry_horizon(&self) -> corering_base::now::Now {
-        let serving = self.serving();
-        serving.snapshots.expiry_horizon(serving.clock.now())
-    }
-
     /// The live snapshots of this shard.
     pub fn snapshots(&self) -> Vec<CommitTs> {
         self.serving().snapshots.list(self.shard)

@@ -22,11 +22,13 @@ mod writing;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use backlog::Backlog;
 use block_caches::BlockCaches;
+use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace, Lsn, ShardId};
 use corering_base::layout::ShardPaths;
@@ -109,6 +111,10 @@ impl FailedSync {
         self.0.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 }
+
+/// How long expired values stay stored while there are watches. An expiry is reported by deleting
+/// the value, which must therefore still be there (`watch/expiry.rs`).
+const WATCHED_EXPIRY_KEPT_MS: u64 = 60_000;
 
 /// The context that compactions need once the shard is serving.
 #[derive(Clone)]
@@ -244,6 +250,14 @@ impl TableManager {
         LivePages::new(view, &self.tables(), snapshots)
     }
 
+    /// What has expired by this time has expired for every reader, and was reported to watches.
+    pub fn expiry_horizon(&self) -> Now {
+        let ServingContext { view, snapshots, clock, .. } = self.serving();
+        let is_watched = view.is_some_and(|view| view.is_watched.load(Ordering::Relaxed));
+        let delay_ms = if is_watched && !planted(Canary::DropUnreportedExpiry) { WATCHED_EXPIRY_KEPT_MS } else { 0 };
+        snapshots.expiry_horizon(clock.now().earlier_by(delay_ms))
+    }
+
     fn serving(&self) -> ServingContext {
         self.state.borrow().serving.clone().expect("compactions and flushes run only while the shard is serving")
     }
@@ -261,7 +275,7 @@ impl TableManager {
         let snapshots = serving.snapshots.list(self.shard);
         let retention = Retention {
             snapshots: &snapshots,
-            now: serving.snapshots.expiry_horizon(serving.clock.now()),
+            now: self.expiry_horizon(),
             // Without older tables, tombstones have nothing to shadow.
             bottommost: self.state.borrow().tables.is_empty(),
             filter: None,
@@ -383,7 +397,7 @@ impl TableManager {
         let snapshots = serving.snapshots.list(self.shard);
         let rules = CompactionRules {
             snapshots: &snapshots,
-            now: serving.snapshots.expiry_horizon(serving.clock.now()),
+            now: self.expiry_horizon(),
             ring: &serving.ring,
             ring_version: serving.ring_version,
         };
