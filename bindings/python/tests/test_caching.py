@@ -23,6 +23,8 @@ import pytest
 from corering import aio
 from django.utils.datastructures import MultiValueDict
 
+from .backends import until
+
 
 def test_a_limit_evicts_or_refuses(db: corering.Database) -> None:
     pages = db.keyspace("pages")
@@ -350,3 +352,30 @@ def test_waiters_load_together_after_two_loads_have_failed(db: corering.Database
 
     assert sorted(type(result).__name__ for result in asyncio.run(main())) == ["OSError"] + ["bytes"] * (count - 1)
     assert db.get(b"k", keyspace=1) == b"v"
+
+
+def test_an_invalidation_follows_the_put_of_its_transaction(db: corering.Database) -> None:
+    with db.transaction() as tx:
+        tx.put(b"before", b"v")
+        db.cache(0).invalidate_in(tx, b"before")
+        db.cache(0).invalidate_in(tx, b"after")
+        tx.put(b"after", b"v")
+    assert list(db.keys()) == [b"after"]
+
+
+def test_an_expiry_in_the_past_refuses_a_running_fill(db: corering.Database) -> None:
+    token = db.cache(0).lookup(b"k").token
+    assert not db.expire(b"k", expires_at=datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc))
+    assert not db.cache(0).fill(b"k", token, b"stale")
+
+
+@pytest.mark.backends("directory", "server")
+def test_the_keys_of_a_prepared_transaction_can_be_evicted_afterwards(db: corering.Database) -> None:
+    db.update({b"%d" % number: bytes(1000) for number in range(100)})
+    tx = db.transaction()
+    for key in list(db.keys()):
+        tx.delete(key)
+    tx.prepare("p")
+    db.cache(0).set_limit(50_000)
+    assert db.rollback_prepared("p")
+    until(lambda: len(db) < 50)

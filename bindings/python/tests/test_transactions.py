@@ -507,3 +507,22 @@ def test_a_sync_follows_the_batches_that_were_queued_before_it(db: corering.Data
             assert total == b"12"
 
     asyncio.run(main())
+
+
+@pytest.mark.backends("directory")
+def test_compaction_does_not_hide_a_conflict(db: corering.Database) -> None:
+    with pytest.raises(corering.ConflictError), db.transaction(isolation="snapshot") as tx:
+        assert tx.get(b"k") is None
+        db[b"k"] = b"1"
+        del db[b"k"]
+        db.compact()
+        tx.put(b"k", b"2")
+
+
+def test_a_key_lock_does_not_excuse_a_stale_scan(db: corering.Database) -> None:
+    db[b"k"] = b"old"
+    with pytest.raises(corering.ConflictError), db.transaction(isolation="snapshot") as tx:
+        ((_, scanned),) = tx.scan()
+        db[b"k"] = b"new"
+        tx.get_for_update(b"k")
+        tx.put(b"k", scanned + b"+")

@@ -200,6 +200,11 @@ impl Retention<'_> {
     }
 }
 
+/// Whether a transaction with one of these snapshots may conflict with this change of a key.
+pub(crate) fn marks_conflict(keyspace: Keyspace, commit: CommitTs, snapshots: &[CommitTs]) -> bool {
+    keyspace < Keyspace::FIRST_INTERNAL && snapshots.first().is_some_and(|oldest| *oldest < commit)
+}
+
 /// Merges the sources (newest first) into a sorted run. The output is empty if no version is kept.
 pub async fn write_run(sources: &[Source], target: RunTarget<'_>, retention: &Retention<'_>) -> Result<RunOutput> {
     write_run_as(sources, target, retention, RunLayout::default()).await
@@ -239,8 +244,10 @@ async fn write_tables(sources: &[Source], run: &mut RunBuilder<'_>, retention: &
     if planted(Canary::ForgetRangeDelete) {
         tombstones = RangeTombstones::default();
     }
-    // An earlier part may have kept deleted versions for a snapshot that has ended since.
-    let is_obsolete = |commit| retention.bottommost && !is_partial && retention.is_visible_to_all(commit);
+    // An earlier part may have kept deleted versions for a snapshot that has ended since. And the shard's
+    // index may have the only copy of a damaged tombstone.
+    let drops_tombstones = retention.bottommost && !is_partial && !stored.is_incomplete;
+    let is_obsolete = |commit| drops_tombstones && retention.is_visible_to_all(commit);
     let obsolete = stored.tombstones.into_iter().map(|(commit, _)| commit).filter(|commit| is_obsolete(*commit));
     let mut output = RunOutput { dropped_tombstones: obsolete.max().unwrap_or_default(), ..RunOutput::default() };
     for cursor in &mut cursors {
@@ -487,7 +494,10 @@ impl KeyVersions {
             newer = Some(version.ts);
             keep
         });
-        while bottommost && self.found.last().is_some_and(|version| version.is_dead) {
+        // An open transaction finds its conflicts by the key's last change, even if that is a delete.
+        let marks_change = |newest: &FoundVersion| marks_conflict(self.keyspace, newest.ts, retention.snapshots);
+        let kept = usize::from(self.found.first().is_some_and(marks_change));
+        while bottommost && self.found.len() > kept && self.found.last().is_some_and(|version| version.is_dead) {
             self.found.pop();
         }
     }

@@ -89,7 +89,8 @@ fn is_garbage(entry: &EntryRef<'_>, state: &ReadState, snapshots: &[CommitTs], n
         Op::Put { expiry, .. } => now.is_past(expiry, entry.ts),
     };
     // An unreadable key counts as live.
-    is_gone || !snapshots.iter().chain([&CommitTs::MAX]).any(|at| is_visible(entry, *at, state, now).unwrap_or(true))
+    is_gone && !crate::compaction::marks_conflict(entry.keyspace, entry.ts, snapshots)
+        || !snapshots.iter().chain([&CommitTs::MAX]).any(|at| is_visible(entry, *at, state, now).unwrap_or(true))
 }
 
 fn is_visible(entry: &EntryRef<'_>, at: CommitTs, state: &ReadState, now: &Now) -> Result<bool> {

@@ -92,7 +92,9 @@ async fn is_rewritten(executor: &dyn Executor, run: &Run, group: &[Arc<Table>], 
         while let Some(entry) =
             cursor.entry().filter(|entry| (entry.keyspace, entry.key) <= (gap.upper.0, &gap.upper.1[..]))
         {
-            if entry.ts <= up_to && gap.covers(entry.keyspace, entry.key) {
+            // A truncated bound also covers intact keys of the damaged table.
+            let is_rewrite = gap.lower.1.len() < corering_format::manifest::BOUND_LEN_MAX || entry.ts > gap.newest;
+            if is_rewrite && entry.ts <= up_to && gap.covers(entry.keyspace, entry.key) {
                 lost.remove(Table::hash(entry.keyspace, entry.key));
             }
             cursor.next_key()?;

@@ -134,7 +134,9 @@ impl Validation {
             if tx.is_locked_by_other(*keyspace, name, self.status.number)? {
                 return fail(TxError::Kept { key: name[..].into() });
             }
-            if !self.locked.contains(key) && self.was_written_since(tx, key)? {
+            // A lock gives a get the latest value, but a scan still shows that of the snapshot.
+            let is_scanned = || self.scans.iter().any(|range| range.contains(*keyspace, name));
+            if self.was_written_since(tx, key)? && (!self.locked.contains(key) || is_scanned()) {
                 return fail(TxError::Changed { key: name[..].into() });
             }
         }

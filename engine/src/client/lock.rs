@@ -198,7 +198,9 @@ impl Client {
     /// Cleans up a session that is marked as ended. The session reaper retries whatever fails now.
     pub(crate) fn finish_session(&self, id: SessionId) -> Pending<()> {
         let client = self.clone();
-        let deleted = self.delete(SESSIONS, &session_key(id), WriteOptions::default());
+        // Otherwise a crash could bring the session back after another shard has passed on its lock.
+        let synced = WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() };
+        let deleted = self.delete(SESSIONS, &session_key(id), synced);
         let (completer, result) = pending(None);
         let finish = move |client: &Client, ended: Result<()>| {
             match &ended {

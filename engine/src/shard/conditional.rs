@@ -116,7 +116,7 @@ impl Tx<'_> {
     /// its owner. A time in the past deletes it.
     pub fn expire(&mut self, keyspace: Keyspace, key: &[u8], expiry: Expiry) -> Result<bool> {
         if expiry.is_past(self.now_ms()) {
-            return Ok(self.delete_if(keyspace, key, &Condition::Present)?.is_ok());
+            return Ok(self.delete_if(keyspace, key, &Condition::Always)?.unwrap_or(false));
         }
         self.prepare_metadata_change(keyspace, key)?;
         let Some(stored) = self.stored(keyspace, key)?.map(ValueRef::to_value) else { return Ok(false) };
