@@ -100,3 +100,14 @@ def test_an_idle_event_loop_forwards_messages(path: Path, caplog: pytest.LogCapt
                 await asyncio.sleep(0.01)
 
     asyncio.run(asyncio.wait_for(main(), 120))
+
+
+@pytest.mark.parametrize("shards", [2, 3])
+def test_no_watch_resumes_from_a_version_that_a_restore_has_lost(tmp_path: Path, shards: int) -> None:
+    with corering.open(tmp_path / "db", shards=2) as db:
+        db.put(b"k", b"1")
+        db.backup(tmp_path / "image")
+        lost = db.put(b"k", b"2")
+    corering.restore(tmp_path / "image", tmp_path / "new")
+    with corering.open(tmp_path / "new", shards=shards) as db, pytest.raises(corering.CompactedError):
+        db.watch(key=b"k", since=lost).next(timeout=20)

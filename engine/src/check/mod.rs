@@ -140,7 +140,7 @@ async fn check_database(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) {
         out.report_error(error);
         JournalContents::default()
     });
-    check_live_copy(fs, &superblock, out);
+    check_live_copy(fs, &superblock).unwrap_or_else(|error| out.report_error(error));
     let ring = Ring::new(superblock.shards, superblock.vnodes);
     let mut shards = Vec::new();
     for shard in (0..superblock.shards).map(ShardId) {
@@ -186,14 +186,9 @@ pub(crate) fn lock_to_read(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync
 }
 
 /// Checks whether the files were copied while the database was open.
-fn check_live_copy(fs: &Arc<dyn Fs>, superblock: &Superblock, out: &mut Findings<'_>) {
-    let verdict = MirrorFile::peek_identity(fs, Path::new(SUPERBLOCK_FILE)).and_then(|file_identity| {
-        let is_copy = superblock.is_copied_to(file_identity);
-        if is_copy { copy_detector::check_copy(fs, superblock.epoch, superblock.shards).map(drop) } else { Ok(()) }
-    });
-    if let Err(error) = verdict {
-        out.report_error(error);
-    }
+pub(crate) fn check_live_copy(fs: &Arc<dyn Fs>, superblock: &Superblock) -> Result<()> {
+    let is_copy = superblock.is_copied_to(MirrorFile::peek_identity(fs, Path::new(SUPERBLOCK_FILE))?);
+    if is_copy { copy_detector::check_copy(fs, superblock.epoch, superblock.shards).map(drop) } else { Ok(()) }
 }
 
 /// Checks the files in the top-level directory.

@@ -104,7 +104,7 @@ pub(crate) async fn run(
         record.ring_version = ring_version;
         // The journal's contents are in tables, and its shard numbers may no longer apply.
         record.journal_salt = 0;
-        record.history_after = newest;
+        record.history_after = record.history_after.max(newest);
     })?;
     if to < from {
         stop_shards(workers.split_off(usize::from(to))).await;

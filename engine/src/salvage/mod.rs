@@ -22,7 +22,7 @@ use corering_base::ids::{CommitTs, Epoch, Keyspace, Kind, ShardId};
 use corering_base::layout::{ENTRIES_DIR, JOURNAL_FILE, MEMBER_FILE, SUPERBLOCK_FILE, ShardPaths, parse_shard_dir};
 use corering_base::options::{Options, Unfinished};
 use corering_base::ring::VNODES;
-use corering_format::manifest::Manifest;
+use corering_format::manifest::{BOUND_LEN_MAX, Manifest};
 use corering_format::mirror_file::MirrorFile;
 use corering_format::superblock::Superblock;
 use corering_lsm::gap::Gap;
@@ -38,11 +38,11 @@ use self::target::Target;
 use crate::backup::{
     TableCopier, is_backup, is_cluster_backup, list, merge_groups, read_backup_root, read_groups, restored_superblock,
 };
-use crate::check::{INTERRUPTED_IMPORT, has_import_marker, lock, lock_to_read};
+use crate::check::{INTERRUPTED_IMPORT, check_live_copy, has_import_marker, lock, lock_to_read};
 use crate::encryption::{EncryptionKey, unlock_dir};
 use crate::engine::Engine;
 use crate::open::follower::partial_database_error;
-use crate::{Client, Collection, Durability, PagesOf, ScanRange, View, WriteOptions};
+use crate::{Client, Collection, Durability, KEY_LEN_MAX, PagesOf, ScanRange, View, WriteOptions};
 
 type Key = (Keyspace, Vec<u8>);
 
@@ -61,7 +61,10 @@ impl std::fmt::Display for Loss {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}, byte {}: {}", self.path.display(), self.offset, self.what)?;
         if let Some(((_, first), (_, last))) = &self.keys {
-            write!(f, "; keys from \"{}\" to \"{}\"", first.escape_ascii(), last.escape_ascii())?;
+            // This bound stands for all keys with a prefix.
+            let is_prefix = last.len() == KEY_LEN_MAX && last[BOUND_LEN_MAX..].iter().all(|byte| *byte == u8::MAX);
+            let (last, rest) = if is_prefix { (&last[..BOUND_LEN_MAX], "...") } else { (&last[..], "") };
+            write!(f, "; keys from \"{}\" to \"{}\"{rest}", first.escape_ascii(), last.escape_ascii())?;
         }
         Ok(())
     }
@@ -183,6 +186,9 @@ fn copy_database(
     }
     let (target, marker) = Target::create(to, key, source_db.shards, source_db.superblock.as_ref())?;
     futures_lite::future::block_on(copy_shards(&source_db, &target, losses))?;
+    if let Some(Err(error)) = source_db.superblock.map(|superblock| check_live_copy(&source_db.fs, &superblock)) {
+        losses.add_error(error, &source_db.fs.root());
+    }
     let has_member_file = || source_db.fs.exists(Path::new(MEMBER_FILE)).unwrap_or(true);
     if source_db.superblock.map_or_else(has_member_file, |superblock| superblock.is_replica) {
         let what = "this is a cluster node, and writes that only its Raft log holds are not copied; to keep them, run \
@@ -232,7 +238,7 @@ async fn copy_shards(source_db: &SourceDb, target: &Target, losses: &mut Losses<
         shards.push((shard, manifest, log));
     }
     // If a log has lost data, it is unknown which cross-shard commits were complete.
-    let verdicts = if losses.list.len() == before { resolve_commits(&shards) } else { None };
+    let verdicts = if losses.list.len() == before { resolve_commits(source_db, &shards, losses) } else { None };
     for (at, (shard, manifest, mut log)) in shards.into_iter().enumerate() {
         log.replay.resolve_in_doubt(verdicts.as_ref().and_then(|verdicts| verdicts.get(at).copied().flatten()));
         let runs = tables::salvage_runs(source_db, target, shard, manifest.as_ref(), losses).await?;
@@ -243,13 +249,22 @@ async fn copy_shards(source_db: &SourceDb, target: &Target, losses: &mut Losses<
     Ok(())
 }
 
-fn resolve_commits(shards: &[(ShardId, Option<Manifest>, SalvagedLog)]) -> Option<Vec<outcome::AbortFrom>> {
+fn resolve_commits(
+    source_db: &SourceDb,
+    shards: &[(ShardId, Option<Manifest>, SalvagedLog)],
+    losses: &mut Losses<'_>,
+) -> Option<Vec<outcome::AbortFrom>> {
     let shard_commits: Vec<_> = shards
         .iter()
         .map(|(_, _, log)| (Some(log.replay.in_doubt.max_commit), &log.replay.in_doubt.expected))
         .collect();
     let unsettled: Vec<_> = shards.iter().map(|(_, _, log)| log.replay.in_doubt.unsettled()).collect();
-    outcome::check_and_resolve(&shard_commits, Some(&unsettled)).ok()
+    let verdicts = outcome::check_and_resolve(&shard_commits, Some(&unsettled));
+    if let Err(missing) = &verdicts {
+        let log = source_db.fs.root().join(ShardPaths::of(missing.shard()).wal);
+        losses.add(log, 0, format!("{missing}; commits across shards may be kept in part"));
+    }
+    verdicts.ok()
 }
 
 fn identify_source(fs: Arc<dyn Fs>, losses: &mut Losses<'_>) -> Result<SourceDb> {

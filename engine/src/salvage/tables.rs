@@ -12,7 +12,7 @@ use corering_base::options::Compression;
 use corering_format::backup::BackupShard;
 use corering_format::block::{BlockId, BlockRef};
 use corering_format::compressed::VerifiedBlock;
-use corering_format::manifest::{Manifest, TableMeta, TableRole};
+use corering_format::manifest::{BOUND_LEN_MAX, Manifest, TableMeta, TableRole};
 use corering_lsm::file::{Table, TableIdentity};
 use corering_lsm::gap::{Gap, SourceTable, write_gap};
 use corering_lsm::table_set::{Run, open_table};
@@ -214,15 +214,23 @@ struct IntactBlocks {
     gaps: Vec<(u64, Gap)>,
 }
 
+/// The manifest has only a prefix of a long key.
+fn last_possible_key(meta: &TableMeta) -> Key {
+    let mut key = meta.upper.prefix().to_vec();
+    if key.len() == BOUND_LEN_MAX {
+        key.resize(crate::KEY_LEN_MAX, u8::MAX);
+    }
+    (meta.upper.keyspace, key)
+}
+
 impl IntactBlocks {
     fn all_lost(meta: Option<&TableMeta>) -> IntactBlocks {
         let gaps = meta.map(|meta| {
-            let bound = |bound: &corering_format::manifest::KeyBound| (bound.keyspace, bound.prefix().to_vec());
             (
                 0,
                 Gap {
-                    lower: bound(&meta.lower),
-                    upper: bound(&meta.upper),
+                    lower: (meta.lower.keyspace, meta.lower.prefix().to_vec()),
+                    upper: last_possible_key(meta),
                     newest: meta.max_ts,
                     has_newest: true,
                     source: SourceTable::default(),
@@ -269,7 +277,7 @@ impl IntactBlocks {
             (end, next) = (at, number + 1);
         }
         if let Some(meta) = meta.filter(|meta| entries < meta.entries) {
-            let upper = (meta.upper.keyspace, meta.upper.prefix().to_vec());
+            let upper = last_possible_key(meta);
             let lower = last.map_or_else(first_key, successor);
             if lower <= upper {
                 found

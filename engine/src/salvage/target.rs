@@ -71,18 +71,22 @@ impl Target {
         })?;
         let own = Superblock::decode(&bytes)
             .map_err(|error| Error::Incompatible { path: fs.root().join(path), what: error.to_string() })?;
-        if let Some(old) = old {
-            // Commits and leases that a crash may have lost count as lost in the new database too.
-            let record = Superblock {
-                reserved_commits: old.reserved_commits.max(own.reserved_commits),
-                unsynced_lease_ms: old.unsynced_lease_ms,
-                boot: old.boot,
-                sessions_lost: old.sessions_lost,
-                sessions_lost_boot: old.sessions_lost_boot,
-                ..own
-            };
-            mirror.save(&record.encode())?;
-        }
+        let old = old.unwrap_or(&own);
+        let reserved_commits = old.reserved_commits.max(own.reserved_commits);
+        // Commits and leases that a crash may have lost count as lost in the new database too.
+        let record = Superblock {
+            reserved_commits,
+            // The log is not copied, so no watch can resume.
+            history_after: reserved_commits,
+            latest_ms: old.latest_ms.max(own.latest_ms),
+            set_backs: old.set_backs,
+            unsynced_lease_ms: old.unsynced_lease_ms,
+            boot: old.boot,
+            sessions_lost: old.sessions_lost,
+            sessions_lost_boot: old.sessions_lost_boot,
+            ..own
+        };
+        mirror.save(&record.encode())?;
         Ok((Target::new(&*host, &own), marker))
     }
 

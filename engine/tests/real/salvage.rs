@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use corering_engine::salvage::{Loss, salvage};
 use corering_engine::{
-    Collection, Durability, Engine, Error, Expiry, Keyspace, Kind, Options, PagesOf, ScanRange, Tx, View, WriteOptions,
+    Collection, CommitTs, Durability, Engine, Error, Expiry, Keyspace, Kind, Options, PagesOf, ScanRange, Tx, View,
+    WatchKeys, WatchOptions, WriteOptions,
 };
 use corering_proof::files;
 
@@ -216,6 +217,10 @@ fn salvage_keeps_expiries_and_commit_numbers_keep_increasing() {
     assert_eq!((found.bytes, found.expiry, found.version), (b"value".to_vec(), expiry, last));
     let next = engine.client().put(KS, b"key", b"next", WriteOptions::default()).wait().unwrap();
     assert!(next > last);
+    let resumed = WatchOptions { from: Some(CommitTs(last.0 - 1)), ..WatchOptions::default() };
+    let watch = engine.client().watch(KS, WatchKeys::Prefix(Vec::new()), resumed);
+    let first = watch.and_then(|watch| futures_lite::future::block_on(watch.next()));
+    assert!(matches!(first, Err(Error::Compacted { .. })), "{first:?}");
     engine.close().unwrap();
 }
 
@@ -306,4 +311,23 @@ fn every_keyspace_that_loses_its_name_is_reported() {
     for case in ["lost its name \"space", "if it had one", "no longer listed"] {
         assert!(messages.contains(case), "{case}: {messages}");
     }
+}
+
+#[test]
+fn a_lost_table_does_not_revive_the_old_value_of_a_long_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let damaged = dir.path().join("damaged");
+    let engine = Engine::open(&damaged, Options { shards: Some(1), ..options() }).unwrap();
+    // The first table is much larger, so that no compaction merges the two.
+    let mut rows = Rows::new();
+    (0..100).for_each(|key| write(&engine, &mut rows, key, 0));
+    for value in [b"old", b"new"] {
+        engine.client().put(KS, &[b'k'; 300], value, WriteOptions::default()).wait().unwrap();
+        engine.checkpoint().unwrap();
+    }
+    engine.close().unwrap();
+    let tables = fs::read_dir(damaged.join(corering_base::layout::ShardPaths::of(corering_engine::ShardId(0)).tables));
+    fs::remove_file(tables.unwrap().map(|table| table.unwrap().path()).max().unwrap()).unwrap();
+    let (losses, salvaged) = run_salvage(dir.path());
+    assert!(losses > 0 && salvaged == rows, "{losses} losses, {} of {} keys", salvaged.len(), rows.len());
 }
