@@ -38,7 +38,9 @@ fn run(client: &Client, ops: Vec<IndexedOp>, write: &WriteParams, outcomes: &mut
             continue;
         }
         for chunk in split(group) {
-            chunks.push(send(client, chunk, write));
+            let (indexes, pending) = send(client, chunk, write);
+            // The next chunk must not overtake it.
+            chunks.push((indexes, if pending.has_place() { pending } else { Pending::ready(pending.wait()) }));
         }
     }
     // Reads on shards that get no write run on this thread, while the writes go to disk.

@@ -329,6 +329,7 @@ pub unsafe extern "C" fn corering_load_commit(load: *mut corering_load, version:
         let loader = using::<Loader, _>(load)?;
         let mut state = lock(&loader.state)?;
         loader.db.check_open()?;
+        loader.db.follow_queued();
         let result = match std::mem::replace(&mut *state, LoaderState::Ended(Err(Error::Closed.into()))) {
             LoaderState::Open(load) => match *load {
                 Local(load) => load.commit().wait().map_err(Failure::from),

@@ -43,6 +43,7 @@ pub unsafe extern "C" fn corering_tx_prepare(
         txn.check_commit()?;
         let name = c.key(name, name_len)?;
         check_name(name)?;
+        txn.db.follow_queued();
         let started: Started<Committed> = match txn.lock()? {
             Local(mut tx) => {
                 let results = tx.update_results();

@@ -13,6 +13,7 @@ use crate::engine::{Entry, Transaction, TransactionCursor, ValueRef};
 use crate::failure::{Failure, HandleFault};
 use crate::iterator::{FILL_BYTES, Place, Step, is_string};
 use crate::object::HandleKind;
+use crate::status::corering_status::CORERING_ERROR_CORRUPT;
 use crate::transaction::Txn;
 
 /// Entries per page. The first page is small, for callers that read only a few entries.
@@ -26,6 +27,8 @@ pub(crate) struct Pages {
     cursor: Option<Backend<TransactionCursor, Cursor>>,
     /// Where the next page starts.
     from: Position,
+    /// Where it starts if reading ahead has failed, and has moved the cursor past entries that nobody got.
+    retry_from: Position,
     step: Step,
     /// The entries before `at` were returned. The page is kept until there is another entry.
     page: Vec<Entry>,
@@ -61,6 +64,7 @@ impl Pages {
             options,
             cursor: None,
             from: Position::Current,
+            retry_from: Position::Edge,
             step: Step::Next,
             page: Vec::new(),
             at: 0,
@@ -143,7 +147,7 @@ impl Pages {
             }
             ReadAhead::Finished => return Ok(false),
         };
-        let (page, is_last) = self.fetch(self.from.clone(), self.step, len)?;
+        let (page, is_last) = self.fetch_up_to_damage(len)?;
         if let ReadAhead::Entries(len) = self.read_ahead {
             self.read_ahead = match is_last {
                 true if page.is_empty() => ReadAhead::Finished,
@@ -157,6 +161,22 @@ impl Pages {
         self.retained.push(std::mem::replace(&mut self.page, page));
         self.at = 0;
         Ok(true)
+    }
+
+    /// Fails for a damaged block only if no entry precedes it.
+    fn fetch_up_to_damage(&mut self, len: usize) -> Result<(Vec<Entry>, bool), Failure> {
+        let failure = match self.fetch(self.from.clone(), self.step, len) {
+            Err(failure) if len > 1 => failure,
+            outcome => return outcome,
+        };
+        if matches!(self.from, Position::Current) {
+            self.from = self.retry_from.clone();
+        }
+        if failure.status() != CORERING_ERROR_CORRUPT {
+            return Err(failure);
+        }
+        self.read_ahead = ReadAhead::Entries(1);
+        self.fetch(self.from.clone(), self.step, 1).or(Err(failure))
     }
 
     fn txn(&self) -> Result<Option<Arc<Txn>>, Failure> {
@@ -184,6 +204,11 @@ impl Pages {
         };
         // After an error, the cursor may still be at the end of what it has read ahead.
         self.from = Position::Current;
+        self.retry_from = match page.0.last() {
+            Some(last) => Position::After { key: last.key.clone() },
+            None if step == Step::Prev => Position::Edge,
+            None => Position::Current,
+        };
         Ok(page)
     }
 }

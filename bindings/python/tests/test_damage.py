@@ -57,3 +57,32 @@ def test_a_range_delete_covers_the_lost_keys(damaged: Path) -> None:
     with corering.open(damaged) as db:
         db.delete_range(b"00")
         assert len(list(db.scan())) == KEYS - 1000
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_every_scan_reaches_the_damaged_block(damaged: Path, reverse: bool) -> None:
+    def keys_before(source: Any) -> list[bytes]:
+        keys: list[bytes] = []
+        with pytest.raises(corering.CorruptError):
+            keys.extend(key for key, _ in source.scan(reverse=reverse))
+        return keys
+
+    with corering.open(damaged) as db:
+        expected = keys_before(db)
+        assert len(expected) > 500 and db.transact(keys_before) == expected
+    with corering.open(damaged, shared=True), corering.open(damaged, shared=True) as guest:
+        assert keys_before(guest) == guest.transact(keys_before) == expected
+
+
+def test_compaction_does_not_undo_a_damaged_range_delete(tmp_path: Path) -> None:
+    with corering.open(tmp_path, shards=1) as db:
+        db.update({b"a%d" % n: random.Random(n).randbytes(100) for n in range(KEYS)})
+        db.checkpoint()
+        db.delete_range(b"a1")
+        db.checkpoint()
+        with max(tmp_path.glob("**/*.table")).open("r+b") as file:
+            file.seek(30)
+            file.write(b"XXXX")
+        db.delete_range(b"x")
+        db.compact()
+        assert db.get(b"a1") is None
