@@ -132,7 +132,8 @@ impl Cursor {
         Ok((entries, is_last))
     }
 
-    /// Returns about a megabyte of entries at most, and whether the range ends after them.
+    /// Returns about a megabyte of entries at most, and whether the range ends after them. After an
+    /// error, [`Position::Current`] may be past entries that were not returned.
     pub fn page(&mut self, page: PageRequest) -> Result<(Vec<Entry>, bool)> {
         let mut found = self.request_page(page.clone());
         if found.as_ref().is_err_and(|error| error.status == CORERING_ERROR_DISCONNECTED)

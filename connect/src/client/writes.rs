@@ -104,14 +104,30 @@ impl Connection {
 
     pub fn sync(&self) -> Call<()> {
         // The root group syncs all groups, but must not overtake the writes that are on their way to them.
-        let (mut earlier, reported) = (Vec::new(), self.channel.dialer.losses.reported());
-        for child in self.channel.children() {
-            child.each(&mut |channel| earlier.extend(channel.has_writes().then(|| channel.call(&Request::Sync))));
-        }
-        let started = earlier.into_iter().try_for_each(Call::<()>::wait);
+        let reported = self.channel.dialer.losses.reported();
+        let started = self.sync_groups_with_writes();
         self.channel
             .track(&Request::Sync, started.and_then(|()| self.channel.start(&Request::Sync, Duration::ZERO, false)))
             .checking_losses(reported)
+    }
+
+    /// Repeats until it finds no new group, because a split may move writes to one meanwhile.
+    fn sync_groups_with_writes(&self) -> crate::Result<()> {
+        let mut seen = std::collections::HashSet::new();
+        loop {
+            let mut calls = Vec::new();
+            for child in self.channel.children() {
+                child.each(&mut |channel| {
+                    if seen.insert(std::sync::Arc::as_ptr(channel)) && channel.has_writes() {
+                        calls.push(channel.call(&Request::Sync));
+                    }
+                });
+            }
+            if calls.is_empty() {
+                return Ok(());
+            }
+            calls.into_iter().try_for_each(Call::<()>::wait)?;
+        }
     }
 
     /// Call this when the program receives a sync's error through [`Call::on_ready`]. Until then, later syncs report

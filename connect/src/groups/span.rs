@@ -86,7 +86,7 @@ impl Span {
         Ok(self.home.tx.rollback()?)
     }
 
-    pub(crate) fn abort(&mut self, error: Error) -> Error {
+    pub fn abort(&mut self, error: Error) -> Error {
         // It may have ended already.
         let _ = self.rollback();
         error

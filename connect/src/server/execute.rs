@@ -106,7 +106,7 @@ impl Session {
                 }
                 result
             }
-            Request::Fate { id } => encoded(client.fate(id).await?),
+            Request::Fate { id } => self.fate(header, id).await,
             Request::Prepared => encoded(client.prepared().await?),
             Request::CommitPrepared { name } => encoded(client.commit_prepared(name).await?),
             Request::RollbackPrepared { name } => encoded(client.rollback_prepared(name).await?),

@@ -116,6 +116,11 @@ pub trait Host {
         None
     }
 
+    /// The transactions of all connections, if a network can delay their commits.
+    fn open_transactions(&self) -> Option<&Arc<open_transactions::OpenTransactions>> {
+        None
+    }
+
     /// The first slots of a cluster's groups.
     fn known_groups(&self) -> Vec<u16> {
         Vec::new()

@@ -2,10 +2,12 @@
 //! before its outcome is reported to another connection.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::engine::TransactionId;
+use crate::Result;
+use crate::engine::{self, TransactionId, TxError};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TxState {
@@ -70,5 +72,29 @@ impl OpenTransactions {
             }
             Some(TxState::Committing | TxState::Aborted) | None => false,
         }
+    }
+}
+
+/// Lists a library's transaction as open, until it is dropped.
+pub(super) struct Registration {
+    all: Arc<OpenTransactions>,
+    pub id: TransactionId,
+}
+
+impl Registration {
+    pub fn new(all: &Arc<OpenTransactions>, id: TransactionId) -> Registration {
+        all.insert(id);
+        Registration { all: Arc::clone(all), id }
+    }
+
+    pub fn start_commit(&self) -> Result<()> {
+        let how = "its outcome was queried before its commit arrived";
+        if self.all.start_commit(self.id) { Ok(()) } else { Err(engine::Error::Tx(TxError::Ended { how }).into()) }
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.all.remove(self.id);
     }
 }

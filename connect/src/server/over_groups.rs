@@ -5,14 +5,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
-use super::open_transactions::OpenTransactions;
+use super::open_transactions::Registration;
 use super::session::{Encoded, Session, encoded};
 use crate::engine::pending::pending;
 use crate::engine::services::barrier::Verdict;
-use crate::engine::{self, Pending, TransactionId, TransactionOptions, TxError};
+use crate::engine::{Pending, TransactionOptions};
 use crate::groups::{Group, MergedCursor, Span, is_unavailable};
 use crate::protocol::{CursorOptions, Header, Request, Source, TxOp};
 use crate::status::corering_status::*;
@@ -28,14 +27,6 @@ struct OpenSpan {
     registration: RefCell<Option<Registration>>,
     /// Why it has ended, if no call has reported that to the program.
     unreported: Cell<Option<Error>>,
-}
-
-struct Registration(Arc<OpenTransactions>, TransactionId);
-
-impl Drop for Registration {
-    fn drop(&mut self) {
-        self.0.remove(self.1);
-    }
 }
 
 impl OpenSpan {
@@ -56,10 +47,11 @@ impl OpenSpan {
     }
 
     async fn finish(&self, span: &mut Span, name: Option<&[u8]>, header: Header) -> Encoded {
-        if self.registration.borrow().as_ref().is_some_and(|Registration(all, id)| !all.start_commit(*id)) {
-            let how = "its outcome was queried before its commit arrived";
-            return Err(span.abort(engine::Error::Tx(TxError::Ended { how }).into()));
-        }
+        self.registration
+            .borrow()
+            .iter()
+            .try_for_each(Registration::start_commit)
+            .map_err(|error| span.abort(error))?;
         encoded(span.finish(name, Some(header.receipt())).await?)
     }
 
@@ -139,8 +131,7 @@ impl Session {
                 let mut span = Span::begin(group, &self.executor, options)?;
                 late.inspect(|late| span.own_part().adopt(late.id, late.age));
                 let identity = (span.own_part().id(), span.own_part().number());
-                group.transactions.insert(identity.0);
-                let registration = Registration(Arc::clone(&group.transactions), identity.0);
+                let registration = Registration::new(&group.transactions, identity.0);
                 self.insert(header.id, OpenSpan::new(span, Some(registration)))?;
                 encoded(identity)
             }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_lite::future::{or, poll_fn};
 
+use super::open_transactions::Registration;
 use super::unsynced::Unsynced;
 use super::{Host, HostKind, ObjectAdmission, Signals};
 use crate::engine::event::Event;
@@ -94,6 +95,8 @@ pub struct Session {
     objects: RefCell<HashMap<u64, Rc<dyn Any>>>,
     /// See [`ObjectAdmission::Held`].
     holds: RefCell<HashMap<u64, Box<dyn Any>>>,
+    /// Those of the open transactions, by object.
+    pub(super) registrations: RefCell<HashMap<u64, Registration>>,
     /// Each helper thread holds a reference.
     threads: Arc<()>,
 }
@@ -126,6 +129,7 @@ impl Session {
             waits: RefCell::default(),
             objects: RefCell::default(),
             holds: RefCell::default(),
+            registrations: RefCell::default(),
             threads: Arc::default(),
         }
     }
@@ -262,7 +266,7 @@ impl Session {
     pub async fn drain(&self) {
         self.has_ended.set(true);
         self.cancel_all();
-        drop((self.objects.take(), self.holds.take()));
+        drop((self.objects.take(), self.holds.take(), self.registrations.take()));
         self.until(|| self.in_flight.get().0 == 0).await;
     }
 
@@ -367,5 +371,6 @@ impl Session {
     /// From now on, a host that closes does not wait for this object.
     pub fn release_hold(&self, id: u64) {
         self.holds.borrow_mut().remove(&id);
+        self.registrations.borrow_mut().remove(&id);
     }
 }

@@ -2,10 +2,12 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::time::Duration;
 
+use super::open_transactions::{Registration, TxStatus};
 use super::session::{Encoded, Session, encoded};
 use crate::engine::services::barrier::Barrier;
-use crate::engine::{Committed, Kind, Pending, Transaction, TransactionOptions};
+use crate::engine::{Committed, Kind, Pending, Transaction, TransactionId, TransactionOptions};
 use crate::protocol::{Header, TxOp, Write};
 use crate::status::corering_status::*;
 use crate::{Error, Result};
@@ -39,7 +41,23 @@ impl Session {
         let tx = self.client.begin(options).or_else(|_| self.client.begin(as_new))?;
         let identity = (tx.id(), tx.number());
         self.insert(header.id, RefCell::new(tx))?;
+        if let Some(all) = self.host.open_transactions() {
+            self.registrations.borrow_mut().insert(header.id, Registration::new(all, identity.0));
+        }
         encoded(identity)
+    }
+
+    /// Keeps another connection's transaction from committing afterwards: its commit may be on its way.
+    pub async fn fate(&self, header: Header, id: TransactionId) -> Encoded {
+        let is_own = self.registrations.borrow().values().any(|open| open.id == id);
+        let others = self.host.open_transactions().filter(|_| !is_own);
+        let settled = async {
+            while others.is_some_and(|all| all.finalize_outcome(id) == TxStatus::Committing) {
+                self.executor.sleep(Duration::from_millis(2)).await;
+            }
+        };
+        self.cancellable(header, settled).await?;
+        encoded(self.client.fate(id).await?)
     }
 
     pub fn transaction(&self, object: u64) -> Result<Rc<RefCell<Transaction>>> {
@@ -82,6 +100,9 @@ impl Session {
                 encoded(self.await_keys(header, &cell, granted).await?)
             }
             TxOp::Commit | TxOp::Prepare { .. } => {
+                let registration = self.registrations.borrow_mut().remove(&object);
+                // It may have ended already.
+                registration.iter().try_for_each(Registration::start_commit).inspect_err(|_| _ = tx().rollback())?;
                 let results = tx().update_results();
                 let committed = match op {
                     TxOp::Prepare { name } => tx().prepare_for(name, Some(header.receipt())),

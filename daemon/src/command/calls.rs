@@ -15,6 +15,7 @@ use corering_acl::{
 };
 use corering_connect::groups::Group;
 use corering_connect::protocol::{CLUSTER_ID, DATABASE_ID, RECOVERED, RUN_ID, START, VERSION};
+use corering_connect::server::open_transactions::OpenTransactions;
 use corering_connect::server::{self, Access, Host, HostKind, Need};
 use corering_connect::status::corering_status::{
     CORERING_ERROR_CACHE_FULL, CORERING_ERROR_DENIED, CORERING_ERROR_NO_SPACE,
@@ -271,6 +272,10 @@ impl Host for Caller {
             reader.admit(level.freshness(reads.now_ns(), self.opened_ns)?).await.ok()?;
             Some(reader.client().clone())
         })
+    }
+
+    fn open_transactions(&self) -> Option<&Arc<OpenTransactions>> {
+        Some(&self.shared.transactions)
     }
 
     fn group(&self) -> Option<Group> {
