@@ -689,9 +689,55 @@ def test_an_inner_block_does_not_revive_a_lost_lock(db: corering.Database, mode:
         assert inner.held
 
 
-def test_a_helper_thread_does_not_guard_with_the_next_holders_token(db: corering.Database) -> None:
-    with ThreadPoolExecutor(1) as rival, ThreadPoolExecutor(1) as helper, db.lock("l", lease=0.05) as lock:
+@pytest.mark.parametrize("take", ["acquire", "__enter__"])
+def test_a_helper_thread_does_not_guard_with_the_next_holders_token(db: corering.Database, take: str) -> None:
+    lock = db.lock("l", lease=0.05)
+    getattr(lock, take)()
+    with ThreadPoolExecutor(1) as rival, ThreadPoolExecutor(1) as helper:
+        assert helper.submit(lambda: lock.token).result() == lock.token
         assert rival.submit(lock.acquire).result()
-        assert helper.submit(lambda: lock.token).result() == lock.token < rival.submit(lambda: lock.token).result()
-        with pytest.raises(corering.FencedError):
-            helper.submit(lambda: db.put(b"k", b"stale", guard=lock)).result()
+        with pytest.warns(RuntimeWarning, match="for each hold"):
+            assert helper.submit(lambda: lock.token).result() == lock.token < rival.submit(lambda: lock.token).result()
+        with pytest.warns(RuntimeWarning, match="for each hold"):
+            helper.submit(lock.release).result()
+
+
+@pytest.mark.parametrize("kind", ["lock", "semaphore"])
+def test_a_block_releases_only_its_own_hold(db: corering.Database, kind: str) -> None:
+    lock = db.lock("l") if kind == "lock" else db.semaphore("l", 1)
+    with ThreadPoolExecutor(1) as rival:
+        with pytest.raises(corering.NotHeldError), lock:
+            lock.release()
+            rival.submit(lock.__enter__).result()
+        assert not lock.acquire(blocking=False)
+        with pytest.warns(RuntimeWarning, match="for each hold"):
+            db.put(b"k", b"late", guard=lock)
+        lock.__exit__()
+        with lock:
+            lock.release()
+            lock.acquire()
+        assert db.lock_info("l") == []
+
+
+@pytest.mark.parametrize("by_helper", [False, True])
+def test_a_permit_may_be_returned_during_another_block(db: corering.Database, by_helper: bool) -> None:
+    permits = db.semaphore("s", 2)
+    with ThreadPoolExecutor(1) as producer, ThreadPoolExecutor(1) as helper:
+        producer.submit(permits.acquire).result()
+        with permits:
+            assert helper.submit(permits.release).result() if by_helper else permits.release()
+    assert db.lock_info("s") == []
+
+
+def test_a_block_that_ends_in_another_task_spares_its_successor(db: corering.Database) -> None:
+    async def main() -> None:
+        async with aio.AsyncDatabase(db) as adb:
+            lock = adb.lock("l")
+            await adb.kill_session((await lock.__aenter__()).session.id)
+            successor = await asyncio.create_task(lock.__aenter__())
+            await asyncio.gather(lock.__aexit__(), return_exceptions=True)
+            await adb.put(b"k", b"v", guard=successor)
+            await lock.__aexit__()
+            assert await adb.lock_info("l") == []
+
+    asyncio.run(main())

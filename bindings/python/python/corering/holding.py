@@ -15,10 +15,12 @@ if TYPE_CHECKING:
 class Hold:
     """One session's hold on a lock, through one `Lock` object."""
 
-    __slots__ = ("__weakref__", "block", "count", "is_superseded", "lost", "name", "session", "token", "upgrading", "was_shared")
+    __slots__ = ("__weakref__", "block", "count", "is_superseded", "lost", "name", "session", "thread", "token", "upgrading", "was_shared")
 
     def __init__(self, session: Session, name: bytes) -> None:
         self.session, self.name = session, name
+        #: See `Parties.thread`. `None` for a lock of a `Session`, which all threads hold together.
+        self.thread: object = None
         self.token = 0
         self.count = 0
         #: The thread and the count, if it has an entry in `Blocks`.
@@ -85,6 +87,10 @@ class Parties:
         self._idle: list[Session] = []
         # Reentrant, since the garbage collector may run a thread's cleanup while this is held.
         self._mutex = threading.RLock()
+
+    def thread(self) -> object:
+        """Identifies the calling thread. Unlike its number and its session, this is never reused."""
+        return self._local.__dict__.setdefault("thread", object())
 
     def current(self) -> Optional[Session]:
         """The calling thread's session, if it has one."""

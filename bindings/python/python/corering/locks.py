@@ -8,7 +8,7 @@ import threading
 import time
 import weakref
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Optional, Union
+from typing import Any, Callable, NamedTuple, Optional, Union
 
 from ._native import ffi, lib
 from .deadlines import cleans_up, has_deadline
@@ -43,6 +43,7 @@ _MODES = {"exclusive": lib.CORERING_LOCK_EXCLUSIVE, "shared": lib.CORERING_LOCK_
 DEFAULT_TTL = 10.0
 
 _SHARE_LOST = "the shared lock was lost before the upgrade and is not held; acquire it again"
+_AMBIGUOUS = "several threads acquire this lock object, so another thread may get the wrong hold; call db.lock for each hold"
 
 
 class SessionKey(NamedTuple):
@@ -322,11 +323,16 @@ class Lock:
         self._loop_thread: Optional[threading.Thread] = None
         #: In the order in which they were taken.
         self._holds: list[Hold] = []
+        #: The hold of each open `with` block.
+        self._open_blocks: list[Hold] = []
+        #: The first two threads that have acquired it.
+        self._acquirers: set[object] = set()
         # Reentrant, because of signal handlers.
         self._mutex = threading.RLock()
         self._options = ffi.new("corering_lock_options *")
         check(lib.corering_lock_options_init(self._options, ffi.sizeof("corering_lock_options")))
         self._options.mode, self._options.permits, self._options.units = mode, permits, units
+        self._is_exclusive: bool = mode == lib.CORERING_LOCK_EXCLUSIVE
         #: The lease in seconds, which the keep-alive thread renews; None: no automatic renewal.
         self.ttl: Optional[float] = None
         if ttl is not None:
@@ -343,8 +349,8 @@ class Lock:
         """
         holds = list(self._holds)
         if isinstance(self._session_source, Parties) and len(holds) > 1:
-            own_session = self._session_source.current()
-            holds.sort(key=lambda hold: hold.session is own_session)
+            own_session, thread = self._session_source.current(), self._thread()
+            holds.sort(key=lambda hold: (hold.session is own_session, hold.thread is thread))
         return holds[-1] if holds else None
 
     def _held(self) -> Hold:
@@ -353,13 +359,20 @@ class Lock:
             raise error(lib.CORERING_ERROR_NOT_HELD, "the lock was not acquired through this object")
         return hold
 
+    def _thread(self) -> object:
+        return self._session_source.thread() if isinstance(self._session_source, Parties) else None
+
+    def _guarding_hold(self) -> Optional[Hold]:
+        """A thread without a hold may work for any of them, so it must not get a successor's token."""
+        hold = self._hold()
+        return next(iter(list(self._holds)), hold) if hold and hold.thread is not self._thread() else hold
+
     @property
     def token(self) -> int:
         """The fencing token: larger than that of every earlier grant."""
-        hold, source = self._held(), self._session_source
-        if isinstance(source, Parties) and hold.session is not source.current():
-            # This thread may work for any open block, so it must not get the token of that block's successor.
-            hold = next((other for other in list(self._holds) if other.block), hold)
+        hold = self._guarding_hold() or self._held()
+        if len(self._acquirers) > 1 and hold.thread is not self._thread():
+            warn(_AMBIGUOUS)
         return hold.token
 
     @property
@@ -375,7 +388,7 @@ class Lock:
         with a delay. A `DisconnectedError` means that no renewal was answered for a ttl; it goes away if
         the lock turns out to be held still.
         """
-        hold = self._hold()
+        hold = self._guarding_hold()
         if hold is not None:
             return hold.lost or hold.session.lost or hold.session._keep_alive.overdue(hold)
         return self._session_source.lost if isinstance(self._session_source, Session) else None
@@ -416,9 +429,12 @@ class Lock:
             hold = next((hold for hold in self._holds if hold.session is session), None)
             if hold is None:
                 hold = Hold(session, self.name)
+                hold.thread = self._thread()
                 self._holds.append(hold)
             hold.token, hold.lost, hold.is_superseded = token, None, False
             hold.count += 1
+            if len(self._acquirers) < 2:
+                self._acquirers.add(hold.thread)
             hold.was_shared |= self._options.mode == lib.CORERING_LOCK_SHARED
         session._note_hold(hold)
         if self.ttl:
@@ -427,10 +443,9 @@ class Lock:
     def _enter_block(self, session: Session, token: int) -> None:
         """A block that re-enters or upgrades an outer one relies on what that has read."""
         blocks, thread = self._session_source._blocks, threading.get_ident()
-        is_exclusive = self._options.mode == lib.CORERING_LOCK_EXCLUSIVE
         around = blocks.get((thread, self.name), [])
         for outer in [hold for block in around for hold in (block, *self._holds) if hold.session is block.session]:
-            if outer.token != token and (outer in self._holds or (outer.was_shared and is_exclusive)):
+            if outer.token != token and (outer in self._holds or (outer.was_shared and self._is_exclusive)):
                 raise error(lib.CORERING_ERROR_NOT_HELD, "the lock was lost in the outer `with` block")
         self._enter(session, token)
         with self._mutex, session._home.keep_alive_thread.lock:
@@ -501,6 +516,9 @@ class Lock:
                 self._enter_block(session, int(grant.token))
             else:
                 self._enter(session, int(grant.token))
+            if is_block:
+                with self._mutex:
+                    self._open_blocks += [hold for hold in self._holds if hold.session is session]
         except BaseException:
             # A signal handler may have raised after the grant. A lock that the caller never got
             # must not stay held.
@@ -520,9 +538,39 @@ class Lock:
         Returns false if the lease had already expired, however long ago, so that others may have
         held the lock since.
         """
+        holds = list(self._holds)
+        if self._is_exclusive and len(holds) > 1 and all(hold.thread is not self._thread() for hold in holds):
+            warn(_AMBIGUOUS)
+        return self._release(self._hold_to_release)
+
+    def _holds_outside_blocks(self) -> list[Hold]:
+        return [hold for hold in self._holds if hold.count > self._open_blocks.count(hold)]
+
+    def _hold_to_release(self) -> Hold:
+        """Spares other threads' `with` blocks if it can, because those release their own holds."""
+        hold = self._held()
+        return hold if hold.thread is self._thread() else [hold, *self._holds_outside_blocks()][-1]
+
+    def _hold_of_block(self) -> Hold:
+        """Ends a `with` block. If its hold was released early, another thread's is no substitute."""
+        thread, blocks = self._thread(), self._open_blocks
+        if not blocks:
+            return self._held()
+        own = [at for at, hold in enumerate(blocks) if hold.thread is thread]
+        # A block may end in another thread, as in a generator. The oldest hold is nobody's successor.
+        ended = blocks.pop(own[-1] if own else next((at for at, hold in enumerate(blocks) if hold.count), 0))
+        for hold in (ended, *reversed(self._holds)):
+            if hold.count and hold.thread is ended.thread:
+                return hold
+        # With several holders, the release inside the block may have been on behalf of another.
+        if not self._is_exclusive and (others := self._holds_outside_blocks()):
+            return others[0]
+        raise error(lib.CORERING_ERROR_NOT_HELD, "the lock was released inside its `with` block")
+
+    def _release(self, choose: Callable[[], Hold]) -> bool:
         with self._mutex:
             # Two threads that release at once each decrement the count once.
-            hold = self._held()
+            hold = choose()
             is_last = self._decrement_hold(hold)
         session = hold.session
         if session.is_inherited:
@@ -635,8 +683,9 @@ class Lock:
         self._take(self.wait_ms(None, None), is_block=True)
         return self
 
+    @cleans_up
     def __exit__(self, *_: object) -> None:
-        self.release()
+        self._release(self._hold_of_block)
 
     def __repr__(self) -> str:
         hold = self._hold()

@@ -352,10 +352,11 @@ class AsyncLock:
     async def __aexit__(self, *_: object) -> None:
         if not self._holds:
             return
-        # A block may end in another task, as in a fixture. It then ends the hold of a finished task
-        # if there is one.
-        current = asyncio.current_task()
-        hold = max(reversed(self._holds), key=lambda hold: (hold[0] is current, hold[0] is None or hold[0].done()))
+        # A block may end in another task, as in a fixture or a generator. It then ends the oldest hold,
+        # which is nobody's successor. Of holds that can coexist, it prefers that of a finished task.
+        own = [hold for hold in self._holds if hold[0] is asyncio.current_task()]
+        finished = [hold for hold in self._holds if not hold[1]._is_exclusive and (hold[0] is None or hold[0].done())]
+        hold = own[-1] if own else (finished or self._holds)[0]
         self._holds.remove(hold)
         lock = hold[1]
         if self._session is None:
