@@ -32,6 +32,11 @@ fn source_key(engine: &Engine) -> Vec<u8> {
     format!("transfer source {}", engine.report().db_id).into_bytes()
 }
 
+/// Holds why replication has stopped, until a new snapshot is loaded.
+fn stop_cause_key(engine: &Engine) -> Vec<u8> {
+    format!("transfer stopped {}", engine.report().db_id).into_bytes()
+}
+
 /// The host and port that this database follows.
 pub fn stored_source(engine: &Engine) -> Result<Option<(String, u16)>, Error> {
     Ok(engine.client().get_record(METADATA, &source_key(engine))?.and_then(|found| {
@@ -71,7 +76,8 @@ pub fn start(shared: &Arc<Shared>, host: String, port: u16) -> Result<bool, Fail
 pub fn promote(shared: &Arc<Shared>) -> Result<(), Failure> {
     let (replica, client) = (&shared.replica, shared.engine.client());
     let mut thread = replica.thread.lock();
-    if let Some(cause) = replica.stop_cause()
+    let stored = client.get_record(METADATA, &stop_cause_key(&shared.engine))?;
+    if let Some(cause) = replica.stop_cause().or(stored.map(|it| String::from_utf8_lossy(&it.bytes).into_owned()))
         && !replica.is_incomplete()
         && !shared.services.settings().source.allows_incomplete
     {
@@ -89,6 +95,7 @@ pub fn promote(shared: &Arc<Shared>) -> Result<(), Failure> {
     }
     client.sync().wait()?;
     client.delete(METADATA, &source_key(&shared.engine), SYNCED).wait()?;
+    client.delete(METADATA, &stop_cause_key(&shared.engine), SYNCED).wait()?;
     client.hold_clock(None);
     *replica.status.lock() = None;
     replica.is_active.store(false, Ordering::Release);
@@ -140,12 +147,20 @@ impl<'a> Follower<'a> {
                 Err(error) => {
                     let failure = self.loader.failure(error, SKIP_OPTION);
                     tracing::error!("replication has stopped until the next REPLICAOF: {failure}");
-                    return self.report(LinkState::Failed, failure.message);
+                    self.report(LinkState::Failed, failure.message);
+                    return self.store_stop_cause();
                 }
             }
             while started.elapsed() < HEARTBEAT_INTERVAL && !must_stop() {
                 std::thread::sleep(POLL_INTERVAL);
             }
+        }
+    }
+
+    fn store_stop_cause(&self) {
+        let (engine, Some(cause)) = (&self.shared.engine, self.shared.replica.stop_cause()) else { return };
+        if let Err(error) = engine.client().put(METADATA, &stop_cause_key(engine), cause.as_bytes(), SYNCED).wait() {
+            tracing::warn!(%error, "cannot record that replication has stopped");
         }
     }
 
@@ -161,6 +176,7 @@ impl<'a> Follower<'a> {
         let (shared, host, port) = (self.shared, self.host.clone(), self.port);
         let mut clock = SourceClock::new(Box::new(move || Link::open(shared, &host, port).ok()));
         let client = self.shared.engine.client();
+        client.delete(METADATA, &stop_cause_key(&shared.engine), SYNCED).wait()?;
         let (mut acknowledged, mut must_acknowledge, mut sampled) = (Instant::now(), true, Instant::now());
         loop {
             self.report(LinkState::Connected, String::new());

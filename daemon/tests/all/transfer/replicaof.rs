@@ -169,6 +169,8 @@ fn an_interrupted_transaction_runs_once_on_a_key_that_only_the_source_may_expire
     let offset = info(&mut replica, "slave_repl_offset");
     assert!(offset != "0" && page.contains(&format!("\ncorering_source_offset_bytes {offset}\n")), "{page}");
     assert!(replica.text("REPLICAOF NO ONE").contains("later writes are missing"));
+    let _silent = ScriptedSource::followed_by(&mut replica);
+    assert!(replica.text("REPLICAOF NO ONE").contains("later writes are missing"), "until a new snapshot is loaded");
     assert!(replica.text("INCR k").starts_with("READONLY"));
     replica.ok("CONFIG SET replica-allow-incomplete yes");
     replica.ok("REPLICAOF NO ONE");
