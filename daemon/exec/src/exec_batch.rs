@@ -36,7 +36,7 @@ impl ExecResult {
 pub struct ExecBatch {
     keys: Vec<Vec<u8>>,
     all_keys: bool,
-    guards: Vec<Guard>,
+    pub guards: Vec<Guard>,
     ops: Vec<Operation>,
     results: Vec<Option<ExecResult>>,
     /// The positions of the barriers in `ops`, ascending.

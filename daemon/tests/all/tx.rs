@@ -505,3 +505,49 @@ fn tx_commands_have_docs_and_key_specs() {
     let keys = client.cmd("COMMAND GETKEYS TX.DEL 0123 a b");
     assert_eq!(keys, Value::Array(vec![bulk("a"), bulk("b")]));
 }
+
+#[test]
+fn a_guard_applies_even_if_its_command_fails_or_is_skipped() {
+    let server = Server::start(&["--shards", "2"]);
+    let mut client = server.client();
+    assert!(!client.cmd("SESSION.OPEN").is_error());
+    let token = client.cmd("LOCK.ACQUIRE l").as_array().unwrap()[0].as_integer().unwrap();
+    assert_eq!(client.integer("SAGA.BARRIER b ACTION"), 1);
+    let cases = [
+        "GUARD l # SET k v PX 0",
+        "GUARD l # GET k",
+        "SAGA.BARRIER b ACTION;GUARD l #",
+        "SAGA.BARRIER b ACTION;GUARD l # SET k v",
+    ];
+    for (case, last) in cases.into_iter().flat_map(|case| [(case, "PING"), (case, "EVAL return(1) 0")]) {
+        for (token, error) in [("1", "FENCED"), ("None", "EXECABORT"), (&token.to_string(), "")] {
+            let lines = format!("MULTI;SET balance 13;{};{last}", case.replace('#', token));
+            lines.split(';').for_each(|line| drop(client.cmd(line)));
+            match error {
+                "" => assert!(!client.cmd("EXEC").is_error(), "{lines}"),
+                _ => assert_error(&mut client, "EXEC", error),
+            }
+            assert_eq!(client.integer("DEL balance"), i64::from(error.is_empty()), "{lines}");
+        }
+    }
+    for guard in
+        ["call('GUARD', 'l', 'None')", "call('GUARD', 'l', ARGV[1])", "pcall('GUARD', 'l', 1, 'SET', 'k', 1, 'EX', 0)"]
+    {
+        let script = format!("redis.call('SET', KEYS[1], 13) redis.{guard}");
+        assert!(client.call(&["EVAL", &script, "1", "balance"]).is_error(), "{guard}");
+        assert_eq!(client.integer("EXISTS balance"), 0, "{guard}");
+    }
+}
+
+#[test]
+fn a_delete_that_reaches_the_limit_midway_does_not_commit_in_part() {
+    let server = Server::start(&[]);
+    let (mut client, long) = (server.client(), "{t}".repeat(2000));
+    client.ok(&format!("MSET {{t}} 1 {long} 1"));
+    let (id, filler) = (begin(&mut client, "TIMEOUT 600000"), "x".repeat((32 << 20) - 500));
+    for key in ["{t}1", "{t}2", "{t}3", "{t}4"] {
+        assert!(!client.call(&["TX.SET", &id, key, &filler]).is_error());
+    }
+    assert_error(&mut client, &format!("TX.DEL {id} {{t}} {long}"), "TXTOOLARGE");
+    assert_error(&mut client, &format!("TX.COMMIT {id}"), "NOTX");
+}

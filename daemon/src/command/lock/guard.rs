@@ -60,6 +60,28 @@ pub fn inner_command<'a>(entry: &CommandEntry, request: Request<'a>) -> Option<(
     Some((resolve_guarded(rest).ok()?, rest))
 }
 
+/// The guards of a request, which apply to its transaction even if the command after them fails or is
+/// skipped, and the request without that command. `None` if it is no GUARD.
+pub fn guards_of<'a>(
+    entry: &CommandEntry,
+    request: Request<'a>,
+) -> Result<Option<(Vec<Guard>, Request<'a>)>, CommandError> {
+    let parsed = (entry.command.name == "guard").then(|| parse_guards(request)).transpose()?;
+    Ok(parsed.map(|(guards, rest)| (guards, request.take(request.len() - rest.len()))))
+}
+
+/// Fails if a GUARD would, before its token is checked.
+pub fn check_arguments(ctx: &CommandContext, request: Request<'_>) -> Result<(), CommandError> {
+    guard(ctx, request).map(drop)
+}
+
+/// Whether a script has a `redis.call` or `redis.pcall` with GUARD as a string literal.
+pub fn is_called_in(source: &[u8]) -> bool {
+    let pieces = source.split(|byte| matches!(byte, b'"' | b'\''));
+    let mut literals = pieces.clone().zip(pieces.skip(1));
+    literals.any(|(before, name)| name.eq_ignore_ascii_case(b"guard") && before.trim_ascii_end().ends_with(b"call("))
+}
+
 /// Splits a request into its guards and the arguments that follow them.
 fn parse_guards(request: Request<'_>) -> Result<(Vec<Guard>, Request<'_>), CommandError> {
     let (mut rest, mut guards) = (request, Vec::new());

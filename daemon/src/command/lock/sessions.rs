@@ -43,8 +43,8 @@ pub const COMMANDS: &[Command] = &[
         .details("The ID has 16 hexadecimal digits and the secret 32; any client that knows both can act for the session. `TTL`: the session \
             expires after this time without a keepalive (default 30 s). `LABEL`: a text that is shown with its locks. `BIND`: the \
             server keeps the session alive while this connection is open, and ends it this long after the connection closes, unless \
-            `SESSION.USE` or `SESSION.KEEPALIVE` arrives first. A bound session needs a TTL of at least 2 s, which applies again after \
-            a server restart."),
+            `SESSION.USE` or `SESSION.KEEPALIVE` arrives first. A bound session needs a TTL of at least 2 s, which limits that time, and \
+            applies again after a server restart."),
     write_row("session.use", -3, FAST, Handler::Async(use_session))
         .usage("<id> <secret> [BIND grace-ms]")
         .summary("Keeps a session alive and uses it for the lock commands of this connection.")

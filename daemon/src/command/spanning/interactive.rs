@@ -1,6 +1,7 @@
 //! `TX.*` over groups, coordinated by the root group. The commands become calls of the [`Span`] that
 //! also serves the library. The connection's own transaction stays empty, and ends with the span.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use corering_connect::protocol::TxOp;
 use corering_connect::status::corering_status::*;
 use corering_connect::{PageRequest, Position, Write};
 use corering_engine::services::barrier::Verdict;
-use corering_engine::{Error, Expiry, Fate, Guard};
+use corering_engine::{Error, Expiry, Fate, Guard, Keyspace};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::service_call::CallKind;
 use corering_resp::Request;
@@ -130,6 +131,22 @@ async fn ask_all_groups(session: &mut Session, group: &Group, name: &str, reques
     Ok(())
 }
 
+/// A failed read must come before any delete, and half of the deletes must not commit.
+async fn delete(span: &mut Span, keyspace: Keyspace, keys: Request<'_>) -> Result<u64, Failure> {
+    let mut existing = BTreeSet::new();
+    for key in keys.iter() {
+        match span.get(keyspace, key).await? {
+            Some(_) => _ = existing.insert(key),
+            None => span.revoke_refill(keyspace, key).await?,
+        }
+    }
+    for (deleted, key) in existing.iter().enumerate() {
+        let written = span.write(vec![Write::Delete { keyspace, key }]).await;
+        written.map_err(|error| if deleted > 0 { span.abort(error) } else { error })?;
+    }
+    Ok(existing.len() as u64)
+}
+
 async fn step(session: &mut Session, span: &mut Span, name: &str, request: Request<'_>) -> Result<(), Failure> {
     let (id, keyspace, argument) = (span.own_part().id(), session.keyspace(), request.get(2).unwrap_or_default());
     let number = match name {
@@ -142,18 +159,7 @@ async fn step(session: &mut Session, span: &mut Span, name: &str, request: Reque
         "scan" => return scan(session, span, request).await,
         "set" => return set(session, span, request.skip(1)).await,
         "info" => return Ok(reply_info(session, id, Some(span.usage().await?))?),
-        "del" => {
-            let mut deleted = 0;
-            for key in request.skip(2).iter() {
-                if span.get(keyspace, key).await?.is_some() {
-                    span.write(vec![Write::Delete { keyspace, key }]).await?;
-                    deleted += 1;
-                } else {
-                    span.revoke_refill(keyspace, key).await?;
-                }
-            }
-            Some(deleted)
-        }
+        "del" => Some(delete(span, keyspace, request.skip(2)).await?),
         "guard" => {
             span.guard(Guard { name: argument.to_vec(), token: parse_token(request.arg(3))? }).await.map(|()| None)?
         }

@@ -49,7 +49,11 @@ fn to_value(response: Response) -> Outcome<Value> {
 }
 
 fn to_copy(payload: Response, expiry: Response) -> Outcome<Copied> {
-    Ok(to_value(payload)?.as_bytes().map(<[u8]>::to_vec).zip(to_value(expiry)?.as_integer()))
+    // -2: the key has expired since its value was read.
+    Ok(to_value(payload)?
+        .as_bytes()
+        .map(<[u8]>::to_vec)
+        .zip(to_value(expiry)?.as_integer().filter(|at_ms| *at_ms != -2)))
 }
 
 fn restore(key: &[u8], copy: &Copied) -> OwnedRequest {

@@ -416,9 +416,16 @@ fn del<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Co
     Box::pin(async move {
         let (keyspace, notifies) = (session.keyspace(), session.ctx().notifies());
         let deleted = session.transactions().with(parse_transaction_id(request.arg(1))?, |tx| {
+            // A failed read must come before any delete, and half of the deletes must not commit.
+            for key in request.skip(3).iter() {
+                tx.check_open()?.get(keyspace, key)?;
+            }
             let mut deleted = 0;
             for key in request.skip(2).iter() {
-                deleted += i64::from(tx.delete(keyspace, key, notifies)?);
+                match tx.delete(keyspace, key, notifies) {
+                    Err(error) if deleted > 0 => return tx.rollback().and(Err(error)),
+                    existed => deleted += i64::from(existed?),
+                }
             }
             Ok(deleted)
         })?;

@@ -17,6 +17,7 @@ use corering_exec::watched::WatchedKey;
 use corering_resp::{OwnedRequest, Request};
 
 use crate::command::admit::{Origin, admit};
+use crate::command::lock::guard::guards_of;
 use crate::command::reach::Reach;
 use crate::command::script_receives::count_attempts;
 use crate::command::services::{is_all_or_nothing, is_barrier};
@@ -120,6 +121,9 @@ pub fn reject(session: &mut Session, request: Request<'_>, error: CommandError) 
         error = exec_abort(&error);
     }
     mark_failed(session);
+    if !request.arg(0).eq_ignore_ascii_case(b"client") {
+        session.set_next_caching(false);
+    }
     run::count_rejected(session, request);
     session.fail(&error);
 }
@@ -159,6 +163,9 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
             order.is_required = queued_commands(&queue).any(|(entry, _)| entry.command.flags.has(Flags::PUBSUB));
         }
         cache_rules::check_space(session, queued_commands(&queue)).map_err(|error| exec_abort(&error))?;
+        for (entry, request) in queued_commands(&queue) {
+            guards_of(entry, request).map_err(|error| exec_abort(&error))?;
+        }
         let has_scripts = queued_commands(&queue).any(|(entry, _)| script::runs_script(entry));
         if let Some(slots) = session.client().slots()
             && (has_scripts
@@ -176,10 +183,16 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
             if is_barrier(entry, request) {
                 batch.mark_barrier();
             }
-            batch.add(match admit(session, entry, request, Origin::Queued) {
+            let prepared = match admit(session, entry, request, Origin::Queued) {
                 Ok(()) => run::prepare_command(session, entry, request).await,
                 Err(error) => Err(error),
-            });
+            };
+            if prepared.is_err()
+                && let Some((guards, _)) = guards_of(entry, request)?
+            {
+                batch.guards.extend(guards);
+            }
+            batch.add(prepared);
         }
         match session.ctx().run_exec_batch(batch, watched).await {
             Ok(results) => reply_exec(session, &queue, selected, results).await,
@@ -381,6 +394,19 @@ async fn try_queued_commands(
         }
         is_skipped |= result.is_zero() && is_barrier(entry, request);
         results.push(result);
+    }
+    for ((entry, request), result) in queued_commands(queue).filter(|(entry, _)| is_in_atomic_op(entry)).zip(&results) {
+        if (is_skipped || result.error().is_some())
+            && let Ok(Some((_, guards))) = guards_of(entry, request)
+        {
+            match Box::pin(try_queued_command(session, entry, guards, attempt, scheduler)).await {
+                AttemptResult::Done(ExecResult::Failed(error) | ExecResult::Replied(Response::Failed(error))) => {
+                    return attempt.abort(error);
+                }
+                AttemptResult::Done(_) => {}
+                other => return other.map(|_| Vec::new()),
+            }
+        }
     }
     let error_of = |result: &ExecResult| match result {
         ExecResult::Replied(Response::Raw(reply)) => script::error_in(reply),
