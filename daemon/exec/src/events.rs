@@ -142,6 +142,11 @@ impl ExpiryTracker {
         self.0.lock().deadlines.take_due(now_ms).map(|(keyspace, key)| (keyspace, key.to_vec()))
     }
 
+    /// Whether a key is due for which there was no room. It then forgets that there are such keys.
+    pub fn take_dropped(&self, now_ms: u64) -> bool {
+        self.0.lock().deadlines.dropped_from_ms.take_if(|from_ms| *from_ms <= now_ms).is_some()
+    }
+
     /// Stops tracking the keys of one database, or of all.
     pub fn clear(&self, keyspace: Option<Keyspace>) {
         let mut tracked = self.0.lock();
@@ -164,11 +169,19 @@ impl ExpiryTracker {
     /// changes are applied after this.
     fn track_scanned_key(&self, client: &Client, keyspace: Keyspace, key: &[u8]) -> corering_engine::Result<()> {
         let mut tracked = self.0.lock();
-        let due_ms = client.expiry_of(keyspace, key)?.and_then(Expiry::unix_ms);
+        let due_ms = next_check_of(client, keyspace, key)?.and_then(Expiry::unix_ms);
         if due_ms.is_some() {
             tracked.set(keyspace, key, due_ms);
         }
         Ok(())
+    }
+}
+
+/// A key's expiry, or a moment from now if a prepared transaction holds it. `None` if it does not exist.
+pub fn next_check_of(client: &Client, keyspace: Keyspace, key: &[u8]) -> corering_engine::Result<Option<Expiry>> {
+    match client.expiry_of(keyspace, key) {
+        Err(corering_engine::Error::Busy { .. }) => Ok(Some(Expiry::at_ms(client.clock().wall_ms() + 100))),
+        found => found,
     }
 }
 
@@ -219,14 +232,10 @@ impl KeyspaceServices {
             executor.spawn(TaskClass::Background, Box::pin(scan));
         }
         while let Some((keyspace, key)) = self.expiries.take_due(client.clock().wall_ms()) {
-            match client.expiry_of(keyspace, &key) {
+            match next_check_of(client, keyspace, &key) {
                 Ok(None) => self.publish_event(keyspace, &key, Event::Expired),
                 // The expiry was changed without a notification.
                 Ok(Some(expiry)) => self.expiries.set(keyspace, &key, expiry),
-                // A prepared transaction holds the key.
-                Err(corering_engine::Error::Busy { .. }) => {
-                    self.expiries.set(keyspace, &key, Expiry::at_ms(client.clock().wall_ms() + 100))
-                }
                 Err(error) => self.report_error(&error),
             }
         }

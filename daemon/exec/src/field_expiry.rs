@@ -264,11 +264,12 @@ impl ExpiryWorker {
             field_expiry.has_marker.store(true, Ordering::Relaxed);
         }
         scan_all_keys(&self.services, &self.client, &self.executor, |keyspace, key, value| {
-            // One damaged hash must not stop the others from expiring.
-            if value.kind == HASH.kind
-                && let Ok(Some(next_ms)) = self.first_field_expiry(keyspace, key)
-            {
-                field_expiry.schedule((keyspace, key), next_ms);
+            match (value.kind == HASH.kind).then(|| self.first_field_expiry(keyspace, key)) {
+                Some(Ok(Some(next_ms))) => field_expiry.schedule((keyspace, key), next_ms),
+                // A prepared transaction holds it.
+                Some(Err(Error::Busy { .. })) => field_expiry.schedule((keyspace, key), self.client.clock().wall_ms()),
+                // One damaged hash must not stop the others from expiring.
+                Some(Ok(None) | Err(_)) | None => {}
             }
             Ok(())
         })

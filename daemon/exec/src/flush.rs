@@ -1,7 +1,7 @@
 //! FLUSHDB and FLUSHALL.
 //!
-//! Guards: either all keys are deleted or none, even if the server crashes midway. Keys written
-//! after the command started are kept.
+//! Guards: either all keys are deleted or none, even if the server crashes midway. Keys created
+//! after the command started are kept; those rewritten meanwhile may be deleted.
 //! Crash leaves: an intent record with the databases being flushed and the last commit affected.
 //! The next start deletes the remaining keys before it serves any client.
 //! Does not: hide the keys atomically. Until the reply, a reader may find only some of them

@@ -20,7 +20,7 @@ use corering_acl::{KeyPermission, KeyRequirement};
 use corering_engine::runtime::{Executor, TaskClass};
 use corering_engine::{Client, Expiry, Follower, Keyspace, Pending, Touched};
 use corering_exec::config::DATABASES;
-use corering_exec::events::{ExpiryTracker, scan_expiring_keys};
+use corering_exec::events::{ExpiryTracker, next_check_of, scan_expiring_keys};
 use corering_exec::services::KeyspaceServices;
 use corering_resp::{Protocol, Reply};
 use hashbrown::DefaultHashBuilder;
@@ -104,6 +104,8 @@ pub struct Tracking {
     hasher: DefaultHashBuilder,
     keys: AtomicUsize,
     items: AtomicUsize,
+    /// A bit for each database in which a key was tracked.
+    databases: AtomicUsize,
     /// The number of stripes that may still hold the ids of clients that have stopped tracking.
     stripes_to_sweep: AtomicUsize,
     next_to_sweep: AtomicUsize,
@@ -124,6 +126,7 @@ impl Tracking {
             hasher: DefaultHashBuilder::default(),
             keys: AtomicUsize::new(0),
             items: AtomicUsize::new(0),
+            databases: AtomicUsize::new(0),
             stripes_to_sweep: AtomicUsize::new(0),
             next_to_sweep: AtomicUsize::new(0),
             expiries: Arc::default(),
@@ -206,14 +209,20 @@ impl Tracking {
             self.keys.fetch_add(1, Ordering::Relaxed);
         }
         let readers = stripe.readers.entry(key.into()).or_default();
-        if readers.contains(&id) {
+        let (database, seen) = (1 << keyspace.0.min(DATABASES), self.databases.load(Ordering::Relaxed));
+        if seen & database == 0 {
+            self.databases.fetch_or(database, Ordering::Relaxed);
+        }
+        if !readers.contains(&id) {
+            readers.push(id);
+            self.items.fetch_add(1, Ordering::Relaxed);
+        } else if seen == database {
+            // Otherwise the earlier read may have been of a key with the same name and another expiry.
             return;
         }
-        readers.push(id);
-        self.items.fetch_add(1, Ordering::Relaxed);
         drop(stripe);
         // If the key changes in between, it is invalidated anyway.
-        if let Ok(Some(expiry)) = client.expiry_of(keyspace, key)
+        if let Ok(Some(expiry)) = next_check_of(client, keyspace, key)
             && !expiry.is_never()
         {
             self.expiries.set(keyspace, key, expiry);
@@ -387,10 +396,13 @@ impl Tracking {
             let scan = scan_expiring_keys(client.clone(), Rc::clone(executor), services, Arc::clone(&self.expiries));
             executor.spawn(TaskClass::Background, Box::pin(scan));
         }
+        if self.broadcasts.read().is_empty() && self.expiries.take_dropped(client.clock().wall_ms()) {
+            self.invalidate_all();
+        }
         self.sweep();
         self.evict_excess();
         while let Some((keyspace, key)) = self.expiries.take_due(client.clock().wall_ms()) {
-            match client.expiry_of(keyspace, &key) {
+            match next_check_of(client, keyspace, &key) {
                 Ok(None) => self.touched(&[Touched { keyspace, key: key.into(), expiry: Expiry::NEVER, mark: 0 }]),
                 Ok(Some(expiry)) => self.expiries.set(keyspace, &key, expiry),
                 Err(error) => self.services.report_error(&error),

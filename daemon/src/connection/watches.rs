@@ -136,7 +136,11 @@ async fn report_catch_up(open: Weak<OpenWatch>, at: CommitTs, executor: Rc<dyn E
 async fn forward_events(open: Rc<OpenWatch>, executor: Rc<dyn Executor>, client: Arc<ClientInfo>, is_node: bool) {
     let (Some(watch), id) = (&open.watch, open.start.id) else { return };
     loop {
-        let event = watch.next().await;
+        // No message describes a range delete, so the client must read its keys again.
+        let event = watch.next_update().await.and_then(|update| match update.deleted_ranges.is_empty() {
+            true => Ok(update.event),
+            false => Err(Error::Compacted { oldest: update.event.at }),
+        });
         let (bytes, is_last) = match event {
             // The next leader delivers the events that a removed watch has left in its queue.
             _ if open.has_ended.get() => return,

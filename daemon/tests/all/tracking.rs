@@ -460,3 +460,32 @@ fn a_client_that_enables_tracking_costs_no_other_an_invalidation() {
         assert_eq!(reader.text("GET k"), round.to_string());
     }
 }
+
+#[test]
+fn a_cached_key_is_invalidated_however_it_was_read() {
+    let server = Server::start(&[]);
+    for (reads, write) in [
+        ("CLIENT TRACKING on OPTIN;CLIENT CACHING yes;READ STRONG GET a", "SET a 1"),
+        ("CLIENT TRACKING on OPTOUT;CLIENT CACHING no;GET;GET b", "SET b 1"),
+        ("SELECT 1;SET c 1 PX 3000;SELECT 0;CLIENT TRACKING on;GET c;SELECT 1;GET c", "PING"),
+    ] {
+        let mut reader = server.client();
+        format!("HELLO 3;{reads}").split(';').for_each(|line| drop(reader.cmd(line)));
+        server.client().cmd(write);
+        assert!(String::from_utf8_lossy(&reader.raw_reply().expect(reads)).contains("invalidate"), "{reads}");
+    }
+}
+
+#[test]
+fn an_expiry_during_a_prepared_transaction_is_invalidated_after_it() {
+    let server = Server::standalone(&[]);
+    let (mut reader, mut writer) = (server.client(), server.client());
+    writer.ok("SET k v PX 3000");
+    ["HELLO 3", "CLIENT TRACKING on", "GET k"].into_iter().for_each(|line| drop(reader.cmd(line)));
+    let id = writer.text("TX.BEGIN");
+    writer.ok(&format!("TX.SET {id} k new"));
+    assert!(!writer.cmd(&format!("TX.PREPARE {id} p")).is_error());
+    std::thread::sleep(std::time::Duration::from_millis(3500));
+    assert!(!writer.cmd("TX.ROLLBACKPREPARED p").is_error());
+    assert!(String::from_utf8_lossy(&reader.raw_reply().unwrap()).contains("invalidate"));
+}

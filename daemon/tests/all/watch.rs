@@ -1,6 +1,8 @@
 //! KEY.* commands: watches over RESP2 and RESP3, ephemeral and sequential keys, and their state
 //! after a disconnect or crash.
 
+use corering_connect::{ConnectOptions, Connection};
+use corering_engine::{Keyspace, ScanRange, WriteOptions};
 use corering_resp::Value;
 
 use crate::common::client::encode;
@@ -281,4 +283,16 @@ fn key_commands_have_docs() {
     for name in ["key.put", "key.seq", "key.session", "key.watch", "key.unwatch", "key.progress"] {
         assert!(call_as_text(&mut client, &format!("COMMAND DOCS {name}")).contains("summary"), "{name}");
     }
+}
+
+#[test]
+fn a_range_delete_makes_a_prefix_watcher_read_again() {
+    let server = Server::standalone(&[]);
+    let mut watcher = server.client();
+    integer_pair(watcher.cmd("KEY.WATCH p/ PREFIX"));
+    let url = format!("corering://127.0.0.1:{}", server.port);
+    let library = Connection::connect(&url, ConnectOptions::default()).unwrap();
+    let range = ScanRange::prefix(Keyspace::DEFAULT, b"p/");
+    library.delete_range_guarded(range, Vec::new(), WriteOptions::default()).wait().unwrap();
+    assert!(next(&mut watcher).contains("COMPACTED"));
 }

@@ -70,7 +70,7 @@ pub fn unwrap_read(request: Request<'_>) -> Result<(ReadLevel, &'static CommandE
 fn read<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         let (_, entry, inner) = unwrap_read(request)?;
-        admit(session, entry, inner, Origin::Request)?;
+        admit(session, entry, inner, Origin::Request).inspect_err(|_| session.set_next_caching(false))?;
         match run::start(session, entry, inner) {
             Started::Finished(outcome) => outcome,
             Started::Pending(remaining) => run::finish(session, entry, inner, remaining).await,

@@ -16,7 +16,9 @@ use crate::connection::tracking::TrackingOptions;
 pub fn track_reads(session: &Session, entry: &CommandEntry, request: Request<'_>, origin: Origin) {
     let Some(caching) = session.caching() else { return };
     let is_queued = origin == Origin::Request && session.is_queueing();
-    if origin == Origin::Request && !entry.full_name.starts_with("client|") {
+    // The command inside READ is admitted too, and counts in its place.
+    let is_wrapper = entry.full_name == "read" && super::read_levels::unwrap_read(request).is_ok();
+    if origin == Origin::Request && !is_wrapper && !entry.full_name.starts_with("client|") {
         caching.advance(is_queued);
     }
     // Interactive transactions read a snapshot from another point in time. A script's reads are

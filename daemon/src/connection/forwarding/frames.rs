@@ -66,7 +66,7 @@ frames! {
     SlotsEnd(u16) = 14,
     /// To a data group's leader: the client has changed this at another group.
     Inherited(Box<Inherited>) = 15,
-    /// To the node, before the first output of a channel. This and the rest need a grown cluster.
+    /// To the node, before the first output of a channel. This and the rest, except `Caching`, need a grown cluster.
     Opening(Opening) = 40,
     /// To the leader: continues a watch of another group, unless the session has it.
     Watch(Box<SavedWatch>) = 41,

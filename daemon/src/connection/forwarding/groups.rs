@@ -91,7 +91,7 @@ impl Session {
         }
     }
 
-    /// Handles a frame that only the node of a grown cluster sends.
+    /// Handles `Caching`, and the frames that only the node of a grown cluster sends.
     pub async fn on_group_frame(&mut self, frame: Frame) {
         match frame {
             Frame::Inherited(inherited) => self.inherit(*inherited).await,

@@ -209,7 +209,10 @@ impl NodeConnection {
         if !self.session.refresh_user() {
             return;
         }
-        let Ok(Resolved::Run(entry)) = resolve(&self.last, request) else { return self.run_at_node(request).await };
+        let Ok(Resolved::Run(entry)) = resolve(&self.last, request) else {
+            Box::pin(self.pass_rejected(request)).await;
+            return self.run_at_node(request).await;
+        };
         let (level, entry, request) = self.read_level(entry, request);
         let mut route = self.route(entry, request);
         if self.router.is_observing
@@ -241,7 +244,7 @@ impl NodeConnection {
         self.session.begin_command();
         self.session.info().set_command(entry.index);
         if let Err(error) = may_forward(&self.session, entry, request) {
-            self.flush().await;
+            Box::pin(self.pass_rejected(request)).await;
             self.forwarder.may_have_new_context = true;
             return multi::reject(&mut self.session, request, error);
         }
@@ -249,6 +252,15 @@ impl NodeConnection {
         self.add_to_batch(entry, request, route, is_muted);
         if route == Route::Alone && entry.full_name == "client|tracking" {
             Box::pin(self.link_redirect_target(request)).await;
+        }
+    }
+
+    /// No leader sees a command that this node rejects, but it ends the effect of CLIENT CACHING too.
+    async fn pass_rejected(&mut self, request: Request<'_>) {
+        self.flush().await;
+        if self.session.info().has(ClientFlags::TRACKING) && !request.arg(0).eq_ignore_ascii_case(b"client") {
+            self.router.has_caching = false;
+            self.forwarder.end_caching(&self.session);
         }
     }
 
