@@ -47,7 +47,6 @@ pub struct ScriptAttempt {
     publishes: bool,
     /// Any error discards all writes, even those before it.
     pub is_all_or_nothing: bool,
-    pub has_called_guard: bool,
     is_aborted: bool,
     decision: Option<two_phase::WriteDecision>,
 }

@@ -90,6 +90,10 @@ unsafe fn read_request(state: *mut lua_State) -> Result<OwnedRequest, &'static s
                     }
                     number => request.push(numbers::format_argument(number).as_bytes()),
                 },
+                // The host must see that a guard has failed, because the script could catch this error.
+                _ if request.request().arg(0).eq_ignore_ascii_case(b"guard") => {
+                    return Ok(OwnedRequest::new(request.request().take(1)));
+                }
                 _ => return Err(convert::BAD_ARGUMENT),
             }
         }

@@ -18,7 +18,7 @@ use corering_lua::{
 use corering_resp::{OwnedRequest, Request, Value};
 use corering_types::args::integer;
 
-use super::admit::{Origin, admit, may_forward};
+use super::admit::{Origin, admit};
 use super::lock::guard;
 use super::permissions;
 use super::script_receives::{Receives, count_attempts};
@@ -245,9 +245,7 @@ impl PreparedScript {
         session.swap_protocol(protocol);
         if let AttemptResult::Done(reply) = &result
             && let Some(error) = error_in(reply)
-            && (attempt.is_all_or_nothing
-                || services::names_service_write(&self.source)
-                || !attempt.has_called_guard && guard::is_called_in(&self.source))
+            && (attempt.is_all_or_nothing || services::names_service_write(&self.source))
         {
             return attempt.abort(error);
         }
@@ -485,19 +483,16 @@ pub(super) async fn call_command(
 ) -> Result<AttemptResult, CommandError> {
     let entry = resolve_command(&request)?;
     attempt.is_all_or_nothing |= services::is_all_or_nothing(entry, request);
-    if entry.command.name == "guard" {
+    let admitted = match entry.command.accepts_argc(request.len()) {
+        true => admit(session, entry, request, Origin::Script { read_only }),
+        false => Err(CommandError::fixed("ERR Wrong number of args calling Redis command from script")),
+    };
+    if entry.command.name != "guard" {
+        admitted?;
+    } else if let Err(error) = admitted.and_then(|()| guard::check_arguments(session.ctx(), request)) {
         // Like a stale token, this cannot be caught: the script's writes would commit unguarded.
-        if let Err(error) =
-            guard::check_arguments(session.ctx(), request).and_then(|()| may_forward(session, entry, request))
-        {
-            return Ok(attempt.abort(error));
-        }
-        attempt.has_called_guard = true;
+        return Ok(attempt.abort(error));
     }
-    if !entry.command.accepts_argc(request.len()) {
-        return Err(CommandError::fixed("ERR Wrong number of args calling Redis command from script"));
-    }
-    admit(session, entry, request, Origin::Script { read_only })?;
     if session.shared().group.is_some() {
         session.admit_lock_sessions(super::reach::lock_sessions(entry, request, session.lock_session())).await?;
     }

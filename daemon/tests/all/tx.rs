@@ -530,13 +530,19 @@ fn a_guard_applies_even_if_its_command_fails_or_is_skipped() {
             assert_eq!(client.integer("DEL balance"), i64::from(error.is_empty()), "{lines}");
         }
     }
-    for guard in
-        ["call('GUARD', 'l', 'None')", "call('GUARD', 'l', ARGV[1])", "pcall('GUARD', 'l', 1, 'SET', 'k', 1, 'EX', 0)"]
-    {
+    for guard in [
+        "call('GUARD', 'l', 'None')",
+        "call('GUARD', 'l', ARGV[1])",
+        "pcall('GUARD', 'l', false)",
+        "pcall('GUARD', 'l', 1, 'SET', 'k', 1, 'EX', 0)",
+    ] {
         let script = format!("redis.call('SET', KEYS[1], 13) redis.{guard}");
         assert!(client.call(&["EVAL", &script, "1", "balance"]).is_error(), "{guard}");
         assert_eq!(client.integer("EXISTS balance"), 0, "{guard}");
     }
+    let unreached = "redis.call('SET', KEYS[1], 13) error('own') redis.call('GUARD', 'l', 1)";
+    assert!(client.call(&["EVAL", unreached, "1", "balance"]).is_error());
+    assert_eq!(client.integer("EXISTS balance"), 1, "a script's own error keeps its writes, as in Redis");
 }
 
 #[test]

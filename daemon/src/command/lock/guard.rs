@@ -75,13 +75,6 @@ pub fn check_arguments(ctx: &CommandContext, request: Request<'_>) -> Result<(),
     guard(ctx, request).map(drop)
 }
 
-/// Whether a script has a `redis.call` or `redis.pcall` with GUARD as a string literal.
-pub fn is_called_in(source: &[u8]) -> bool {
-    let pieces = source.split(|byte| matches!(byte, b'"' | b'\''));
-    let mut literals = pieces.clone().zip(pieces.skip(1));
-    literals.any(|(before, name)| name.eq_ignore_ascii_case(b"guard") && before.trim_ascii_end().ends_with(b"call("))
-}
-
 /// Splits a request into its guards and the arguments that follow them.
 fn parse_guards(request: Request<'_>) -> Result<(Vec<Guard>, Request<'_>), CommandError> {
     let (mut rest, mut guards) = (request, Vec::new());

@@ -185,7 +185,10 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
             }
             let prepared = match admit(session, entry, request, Origin::Queued) {
                 Ok(()) => run::prepare_command(session, entry, request).await,
-                Err(error) => Err(error),
+                Err(error) => {
+                    batch.is_all_or_nothing |= entry.command.name == "guard";
+                    Err(error)
+                }
             };
             if prepared.is_err()
                 && let Some((guards, _)) = guards_of(entry, request)?
