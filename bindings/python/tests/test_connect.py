@@ -801,10 +801,10 @@ def test_a_cursor_stays_in_place_when_a_move_fails(server: Server, has_sought: b
                 assert (next(scan) if step == 1 else scan.prev()) == (bytes([last + step]), b"")
 
 
-@pytest.mark.parametrize("asker", ["library", "redis"])
-def test_a_transaction_cannot_commit_once_it_was_reported_as_not_committed(server: Server, asker: str) -> None:
+@pytest.mark.parametrize("interface", ["library", "redis"])
+def test_a_transaction_cannot_commit_once_it_was_reported_as_not_committed(server: Server, interface: str) -> None:
     with corering.connect(server.url) as db, corering.connect(server.url) as other:
         with pytest.raises(corering.TransactionEndedError), db.transaction() as tx:
             tx.put(b"k", b"v")
-            assert (other.fate(tx.id) if asker == "library" else server.command("TX.FATE", tx.id.hex())) is None
+            assert (other.fate(tx.id) if interface == "library" else server.command("TX.FATE", tx.id.hex())) is None
         assert b"k" not in db

@@ -698,6 +698,8 @@ def test_a_helper_thread_does_not_guard_with_the_next_holders_token(db: corering
         assert rival.submit(lock.acquire).result()
         with pytest.warns(RuntimeWarning, match="for each hold"):
             assert helper.submit(lambda: lock.token).result() == lock.token < rival.submit(lambda: lock.token).result()
+        with pytest.warns(RuntimeWarning, match="for each hold"), pytest.raises(corering.FencedError):
+            helper.submit(lambda: db.put(b"k", b"stale", guard=lock)).result()
         with pytest.warns(RuntimeWarning, match="for each hold"):
             helper.submit(lock.release).result()
 
