@@ -140,7 +140,7 @@ impl WriteBatch {
     /// the batch. If it fails, the whole batch fails and changes nothing.
     /// `Client::write_batch_with_results` returns its result.
     pub fn update(&mut self, keyspace: Keyspace, key: &[u8], update: Update) -> &mut WriteBatch {
-        self.defer(Deferred::Update { keyspace, key: key.to_vec(), update, owner: None })
+        self.defer(Deferred::Update { keyspace, key: key.to_vec(), update, owner: None, issued_ms: u64::MAX })
     }
 
     /// Adds an [`Update::Incr`].

@@ -16,6 +16,7 @@ use corering_txn::lock::Guard;
 use corering_txn::stats::Transactions;
 use corering_txn::{TxError, TxNumber, TxStatus};
 
+use super::range_set::RangeSet;
 use super::transaction::{Key, TransactionId, UpdateResults};
 use super::{Client, Isolation, Keys, Snapshot, Transaction, TransactionOptions, WriteOptions};
 use crate::ScanRange;
@@ -47,6 +48,8 @@ pub(super) struct Validation {
     pub view: Option<Arc<Snapshot>>,
     pub reads: BTreeMap<Key, Option<CommitTs>>,
     pub scans: Vec<Range>,
+    /// The union of `scans` under snapshot isolation, which checks only the keys that are written too.
+    pub scanned: RangeSet,
     pub expires: Expiry,
     pub locked: BTreeSet<Key>,
     pub status: Arc<TxStatus>,
@@ -78,6 +81,8 @@ pub(super) struct DeferredCommit {
     written: BTreeSet<Key>,
     /// The keys that the transaction only updates, and has not read.
     blind: BTreeSet<Key>,
+    /// The parts of [`Validation::scanned`] that it deletes by range.
+    deleted_scans: Vec<Range>,
     /// The results of the latest execution.
     results: Vec<UpdateResult>,
     receiver: UpdateResults,
@@ -87,14 +92,29 @@ impl DeferredCommit {
     pub fn new(client: &Client, ops: Vec<Deferred>, receiver: UpdateResults) -> DeferredCommit {
         let mut shards = BTreeSet::new();
         ops.iter().for_each(|op| op.add_shards(&client.shared.ring, &mut shards));
-        DeferredCommit { ops, shards, written: BTreeSet::new(), blind: BTreeSet::new(), results: Vec::new(), receiver }
+        DeferredCommit {
+            ops,
+            shards,
+            written: BTreeSet::new(),
+            blind: BTreeSet::new(),
+            deleted_scans: Vec::new(),
+            results: Vec::new(),
+            receiver,
+        }
     }
 
-    fn classify_keys(&mut self, reads: &BTreeMap<Key, Option<CommitTs>>) {
+    fn classify_keys(&mut self, validation: &Validation) {
         for op in &self.ops {
             let Some(key) = op.key().map(|(keyspace, key)| (keyspace, key.to_vec())) else { continue };
-            let is_blind = !op.overwrites() && !reads.contains_key(&key);
+            let is_blind = !op.overwrites() && !validation.has_read(&key);
             if is_blind { &mut self.blind } else { &mut self.written }.insert(key);
+        }
+        if validation.isolation == Isolation::Snapshot {
+            let ranges =
+                self.ops.iter().filter_map(|op| if let Deferred::DeleteRange(it) = op { Some(it) } else { None });
+            let deleted = RangeSet::new(ranges);
+            self.written.extend(validation.reads.keys().filter(|key| deleted.contains(key.0, &key.1)).cloned());
+            self.deleted_scans = deleted.intersection(&validation.scanned);
         }
     }
 
@@ -122,6 +142,10 @@ impl DeferredCommit {
 }
 
 impl Validation {
+    fn has_read(&self, key: &Key) -> bool {
+        self.reads.contains_key(key) || self.scanned.contains(key.0, &key.1)
+    }
+
     fn run<'k>(&self, tx: &Tx<'_>, written: impl Iterator<Item = &'k Key>) -> Result<()> {
         let fail = |error| Err(Error::Tx(error));
         if self.status.is_wounded() {
@@ -135,8 +159,8 @@ impl Validation {
                 return fail(TxError::Kept { key: name[..].into() });
             }
             // A lock gives a get the latest value, but a scan still shows that of the snapshot.
-            let is_scanned = || self.scans.iter().any(|range| range.contains(*keyspace, name));
-            if self.was_written_since(tx, key)? && (!self.locked.contains(key) || is_scanned()) {
+            let is_scanned = || self.scanned.contains(*keyspace, name);
+            if self.has_changed(tx, key)? && (!self.locked.contains(key) || is_scanned()) {
                 return fail(TxError::Changed { key: name[..].into() });
             }
         }
@@ -152,7 +176,7 @@ impl Validation {
             }
         }
         for key in written {
-            if is_locked(key)? || self.was_written_since(tx, key)? {
+            if is_locked(key)? || self.has_changed(tx, key)? {
                 self.status.record_conflict(key.0, &key.1);
             }
         }
@@ -165,13 +189,22 @@ impl Validation {
         self.reads.iter().filter(move |(key, _)| all || self.locked.contains(key))
     }
 
-    /// Returns whether the key was written after the transaction's snapshot. Only snapshot
-    /// isolation checks this.
-    fn was_written_since(&self, tx: &Tx<'_>, (keyspace, name): &Key) -> Result<bool> {
-        match (self.isolation, &self.view) {
-            (Isolation::Snapshot, Some(view)) => Ok(tx.last_change(*keyspace, name)? > view.read_ts(tx.shard_of(name))),
-            (Isolation::Snapshot, None) | (Isolation::StrictSerializable, _) => Ok(false),
+    /// Returns whether the key was written after the transaction's snapshot, or was read and has
+    /// expired since. Only snapshot isolation checks this.
+    fn has_changed(&self, tx: &Tx<'_>, key @ (keyspace, name): &Key) -> Result<bool> {
+        let (Isolation::Snapshot, Some(view)) = (self.isolation, &self.view) else { return Ok(false) };
+        Ok(tx.last_change(*keyspace, name)? > view.read_ts(tx.shard_of(name))
+            || self.has_read(key) && tx.has_expired_since(*keyspace, name, &view.now())?)
+    }
+
+    fn check_ranges(&self, tx: &Tx<'_>, ranges: &[Range]) -> Result<()> {
+        let since = |shard| self.view.as_ref().map_or(CommitTs::MAX, |view| view.read_ts(shard));
+        for range in ranges {
+            if tx.has_changed(range, since)? {
+                return Err(Error::Tx(TxError::RangeChanged));
+            }
         }
+        Ok(())
     }
 
     /// Checks that all reads and scans would return the same results now.
@@ -183,12 +216,7 @@ impl Validation {
             }
         }
         if self.isolation == Isolation::StrictSerializable {
-            let since = |shard| self.view.as_ref().map_or(CommitTs::MAX, |view| view.read_ts(shard));
-            for range in &self.scans {
-                if tx.has_changed(range, since)? {
-                    return fail(TxError::RangeChanged);
-                }
-            }
+            self.check_ranges(tx, &self.scans)?;
             if self.expires.is_past(tx.now_ms()) {
                 return fail(TxError::RangeChanged);
             }
@@ -248,6 +276,7 @@ impl CrossShardProgram for CommitProgram {
             return Err(conflict);
         }
         if let Some(deferred) = &mut self.deferred {
+            self.validation.check_ranges(tx, &deferred.deleted_scans)?;
             deferred.check_locks(tx, self.validation.status.number)?;
             deferred.resolve(tx)?;
         }
@@ -282,7 +311,7 @@ impl Client {
     ) -> Pending<CommitTs> {
         let PreparedCommit { validation, writes, mut deferred, mut shards, request, first_phase } = prepared;
         if let Some(deferred) = &mut deferred {
-            deferred.classify_keys(&validation.reads);
+            deferred.classify_keys(&validation);
             shards.append(&mut deferred.shards);
         }
         // Deferred operations read the latest state, which may not be durable yet.

@@ -23,6 +23,7 @@ mod lock;
 mod pinned;
 mod prepared;
 mod range_delete;
+mod range_set;
 mod read;
 mod read_view;
 mod scan;

@@ -87,6 +87,12 @@ impl Client {
         self.shared.hub.last()
     }
 
+    /// Whether a watch is open, or was a moment ago.
+    #[doc(hidden)]
+    pub fn has_watches(&self) -> bool {
+        self.hub().is_running()
+    }
+
     pub(crate) fn hub(&self) -> &Arc<WatchHub> {
         &self.shared.hub
     }

@@ -71,6 +71,10 @@ impl View for Tx<'_> {
     fn now_ms(&self) -> u64 {
         Tx::now_ms(self)
     }
+
+    fn issued_ms(&self) -> u64 {
+        Tx::issued_ms(self)
+    }
 }
 
 impl Tx<'_> {

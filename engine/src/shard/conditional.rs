@@ -115,7 +115,7 @@ impl Tx<'_> {
     /// Sets a key's expiry and returns whether the key exists. It keeps its value, of any type, and
     /// its owner. A time in the past deletes it.
     pub fn expire(&mut self, keyspace: Keyspace, key: &[u8], expiry: Expiry) -> Result<bool> {
-        if expiry.is_past(self.now_ms()) {
+        if expiry.is_past(self.issued_ms()) {
             return Ok(self.delete_if(keyspace, key, &Condition::Always)?.unwrap_or(false));
         }
         self.prepare_metadata_change(keyspace, key)?;

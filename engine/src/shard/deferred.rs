@@ -145,6 +145,8 @@ pub(crate) enum Deferred {
         key: Vec<u8>,
         update: Update,
         owner: Option<SessionId>,
+        /// It sees the commit's earlier writes as of this Unix time, or of the commit if that is earlier.
+        issued_ms: u64,
     },
     /// A transaction's put or delete that precedes an update of the same key.
     Write {
@@ -215,23 +217,23 @@ impl Deferred {
         matches!(self, Deferred::Update { .. } | Deferred::Call(_))
     }
 
-    /// Returns the value that resolving it at `now_ms` would leave in place of `current`.
-    pub fn preview(&self, current: Option<Value>, now_ms: u64) -> Result<Option<Value>> {
-        let next = match self {
-            Deferred::Update { key, update, .. } => update.preview(key, current)?,
+    /// Returns the value that resolving it would leave in place of `current`. It may have expired.
+    pub fn preview(&self, current: Option<Value>) -> Result<Option<Value>> {
+        Ok(match self {
+            Deferred::Update { key, update, issued_ms, .. } => update
+                .preview(key, current.filter(|it| it.version != CommitTs::MAX || !it.expiry.is_past(*issued_ms)))?,
             Deferred::Write { write, .. } => write.to_value(),
             Deferred::DeleteRange(_) => None,
             Deferred::Call(_) | Deferred::Effect(_) => current,
-        };
-        Ok(next.filter(|value| !value.expiry.is_past(now_ms)))
+        })
     }
 
     /// Turns the operation into writes of `tx`. `default_owner` applies if it names no owner.
     pub fn resolve(&self, tx: &mut Tx<'_>, default_owner: Option<SessionId>) -> Result<Option<UpdateResult>> {
         match self {
-            Deferred::Update { keyspace, key, update, owner } => {
-                tx.apply_update(*keyspace, key, update, owner.or(default_owner)).map(Some)
-            }
+            Deferred::Update { keyspace, key, update, owner, issued_ms } => tx
+                .issued_at(*issued_ms, |tx| tx.apply_update(*keyspace, key, update, owner.or(default_owner)))
+                .map(Some),
             Deferred::Write { keyspace, key, write } => tx.apply_buffered(*keyspace, key, write).map(|()| None),
             Deferred::DeleteRange(range) => tx.delete_range(range.clone()).map(|()| None),
             Deferred::Call(call) => call.run(tx).map(Some),

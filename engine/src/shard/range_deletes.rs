@@ -70,6 +70,12 @@ impl Tx<'_> {
         tombstone_of(&range.into())?.map_or(Ok(()), |tombstone| self.write_tombstone(&tombstone))
     }
 
+    /// Whether the log must name each deleted key: for watches that resume, or for replicas of 0.1.0.
+    #[doc(hidden)]
+    pub fn logs_each_delete(&self) -> bool {
+        self.context.keeps_history || !self.context.logs_edits
+    }
+
     pub(super) fn write_tombstone(&mut self, tombstone: &RangeTombstone) -> Result<()> {
         self.check_writable(tombstone.keyspace)?;
         if self.shards.len() != usize::from(self.context.ring.shards()) {

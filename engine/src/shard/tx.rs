@@ -50,6 +50,8 @@ pub struct Tx<'a> {
     pub(super) context: TxContext<'a>,
     /// The time for expiry checks, read on first use.
     now: OnceCell<Now>,
+    /// See [`Tx::issued_at`]; otherwise `u64::MAX`.
+    issued_ms: u64,
     /// Some of the writes set the owner of a key.
     changes_owners: bool,
     /// One write set for each shard.
@@ -216,6 +218,7 @@ impl<'a> Tx<'a> {
             shards,
             context,
             now: OnceCell::new(),
+            issued_ms: u64::MAX,
             changes_owners: false,
             writes,
             wrote_pages: false,
@@ -276,7 +279,7 @@ impl<'a> Tx<'a> {
         }
         let at = self.shard_index(routing_key(keyspace, key))?;
         if let Some(own) = self.writes[at].get(keyspace, key) {
-            return Ok(own_value(own).filter(|own| !own.expiry.is_past(self.now().unix_ms)));
+            return Ok(own_value(own).filter(|own| !own.expiry.is_past(self.issued_ms())));
         }
         if self.is_range_deleted(keyspace, key) {
             return Ok(None);
@@ -385,7 +388,7 @@ impl<'a> Tx<'a> {
             for OpRef { key, change, .. } in writes.ops().filter(|op| op.keyspace == keyspace) {
                 let before = part.state.get_stored(keyspace, key, CommitTs::MAX, OnMiss::Wait)?;
                 let was_there = matches!(before, Lookup::Found(value) if !now.is_past(value.expiry, value.version));
-                let is_there = matches!(change, Op::Put { expiry, .. } if !expiry.is_past(now.unix_ms));
+                let is_there = matches!(change, Op::Put { expiry, .. } if !expiry.is_past(self.issued_ms()));
                 keys = (keys + u64::from(is_there)).saturating_sub(u64::from(was_there));
             }
         }
@@ -400,7 +403,7 @@ impl<'a> Tx<'a> {
         value: Option<&Value>,
         f: &mut impl FnMut(&[u8], ValueRef<'_>) -> bool,
     ) -> bool {
-        match value.filter(|value| !self.now().is_past(value.expiry, value.version)) {
+        match value.filter(|value| !value.expiry.is_past(self.issued_ms())) {
             Some(value) => f(key, value.lend()),
             None => true,
         }
@@ -493,6 +496,23 @@ impl<'a> Tx<'a> {
     #[inline]
     pub fn now_ms(&self) -> u64 {
         self.now().unix_ms
+    }
+
+    /// Runs `f` as a step that was issued at `unix_ms`: the operation's own writes do not expire
+    /// after that time. Stored keys do, because others may have found them absent.
+    #[doc(hidden)]
+    pub fn issued_at<T>(&mut self, unix_ms: u64, f: impl FnOnce(&mut Tx<'a>) -> T) -> T {
+        let before = std::mem::replace(&mut self.issued_ms, unix_ms);
+        let result = f(self);
+        self.issued_ms = before;
+        result
+    }
+
+    /// The time by which the operation's own writes expire.
+    #[doc(hidden)]
+    #[inline]
+    pub fn issued_ms(&self) -> u64 {
+        self.now_ms().min(self.issued_ms)
     }
 
     /// Calls `f` for each key that this operation has first written since `seen`, and advances
@@ -617,6 +637,15 @@ impl<'a> Tx<'a> {
     pub fn last_change(&self, keyspace: Keyspace, key: &[u8]) -> Result<CommitTs> {
         let part = self.shard_for(key)?;
         Ok(part.state.version(keyspace, key, part.read_ts)?.unwrap_or(CommitTs::ZERO))
+    }
+
+    /// Whether the key's stored value was live at `then`, and has expired.
+    pub(crate) fn has_expired_since(&self, keyspace: Keyspace, key: &[u8], then: &Now) -> Result<bool> {
+        let (part, scratch) = (self.shard_for(key)?, Scratch::default());
+        let Lookup::Found(value) = part.state.get_stored_in(keyspace, key, part.read_ts, &scratch)? else {
+            return Ok(false);
+        };
+        Ok(self.now().is_past(value.expiry, value.version) && !then.is_past(value.expiry, value.version))
     }
 
     /// Marks the operation as refused. Its reply waits only until the last changes of these keys
@@ -761,7 +790,8 @@ impl<'a> Tx<'a> {
     }
 
     /// Sets the mark of the writing client, for the change listener.
-    pub(crate) fn set_writer_tag(&mut self, writer_tag: u64) {
+    #[doc(hidden)]
+    pub fn set_writer_tag(&mut self, writer_tag: u64) {
         self.writer_tag = writer_tag;
     }
 

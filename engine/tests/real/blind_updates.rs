@@ -443,3 +443,90 @@ fn updates_count_towards_the_limits() {
     let mut reader = client.begin(TransactionOptions { read_only: true, ..Default::default() }).unwrap();
     assert!(matches!(reader.incr(KS, b"n", 1), Err(Error::Tx(TxError::ReadOnly))));
 }
+
+/// Runs `prepare` with an expiry until it has finished before that time, and then waits for it to pass.
+fn outlive<T>(client: &Client, mut prepare: impl FnMut(Expiry) -> T) -> T {
+    let mut ttl_ms = 20;
+    loop {
+        let expiry = Expiry::at_ms(client.clock().wall_ms() + ttl_ms);
+        let prepared = prepare(expiry);
+        if !expiry.is_past(client.clock().wall_ms()) {
+            while !expiry.is_past(client.clock().wall_ms()) {
+                std::thread::sleep(Duration::from_millis(2));
+            }
+            return prepared;
+        }
+        ttl_ms *= 2;
+    }
+}
+
+type Action = fn(&mut Transaction) -> corering_engine::Result<()>;
+
+#[test]
+fn any_write_of_a_key_that_was_read_conflicts_with_its_change_or_expiry() {
+    let (_engine, client, _dir) = open();
+    let reads: [Action; 4] = [
+        |tx| tx.get(KS, b"n").map(drop),
+        |tx| tx.scan(ScanRange::all(KS), 1).map(drop),
+        |tx| tx.count(ScanRange::prefix(KS, b"n")).map(drop),
+        |tx| tx.cursor(ScanRange::all(KS))?.seek_back(tx, b"n").map(drop),
+    ];
+    let writes: [Action; 7] = [
+        |tx| tx.delete_range(ScanRange::all(KS)),
+        |tx| tx.put(KS, b"n", b"1"),
+        |tx| tx.delete(KS, b"n"),
+        |tx| tx.incr(KS, b"n", -100).map(drop),
+        |tx| tx.append(KS, b"n", b"1").map(drop),
+        |tx| tx.expire(KS, b"n", LATER).map(drop),
+        |tx| tx.delete_if(KS, b"n", Condition::Always).map(drop),
+    ];
+    for isolation in [Isolation::StrictSerializable, Isolation::Snapshot] {
+        for case @ (read, write) in (0..reads.len()).flat_map(|read| (0..writes.len()).map(move |write| (read, write)))
+        {
+            let prepare = |expiry| {
+                client.put(KS, b"n", b"100", WriteOptions { expiry, ..PLAIN }).wait().unwrap();
+                let mut tx = begin(&client, isolation);
+                reads[read](&mut tx).and_then(|()| writes[write](&mut tx)).unwrap();
+                tx
+            };
+            let conflicts = |mut tx: Transaction| tx.commit().wait().map_err(|it| assert!(it.is_lost_race())).is_err();
+            for changed in [b"n", b"z"] {
+                let tx = prepare(LATER);
+                put(&client, changed, b"0");
+                assert_eq!(conflicts(tx), changed == b"n", "{isolation:?} {case:?}");
+            }
+            // A range delete has the same effect whether its keys have expired or not.
+            assert!(write == 0 || conflicts(outlive(&client, prepare)), "{isolation:?} {case:?}");
+        }
+    }
+}
+
+#[test]
+fn an_update_builds_on_the_own_value_that_was_live_when_it_was_made() {
+    let (_engine, client, _dir) = open();
+    let setters: [fn(&mut Transaction, Expiry); 3] = [
+        |tx, expiry| tx.put_full(KS, b"n", b"100", Kind::BYTES, expiry).unwrap(),
+        |tx, expiry| _ = tx.put(KS, b"n", b"100").and_then(|()| tx.expire(KS, b"n", expiry)).unwrap(),
+        |tx, expiry| _ = tx.update(KS, b"n", Update::Incr { by: 100, expiry }, None).unwrap(),
+    ];
+    let (nothing, withdraw): (Action, Action) = (|_| Ok(()), |tx| tx.incr(KS, b"n", -30).map(drop));
+    let cases: [(Action, Action, Option<&[u8]>); 4] = [
+        (withdraw, nothing, None),
+        (|tx| tx.append(KS, b"n", &[0; 20_000]).map(drop), nothing, None),
+        (|tx| tx.expire(KS, b"n", Expiry::NEVER).map(drop), withdraw, Some(b"70")),
+        (nothing, withdraw, Some(b"-30")),
+    ];
+    for (set, (before, after, expected)) in setters.into_iter().flat_map(|set| cases.map(|case| (set, case))) {
+        client.delete(KS, b"n", PLAIN).wait().unwrap();
+        let mut tx = outlive(&client, |expiry| {
+            let mut tx = begin(&client, Isolation::StrictSerializable);
+            set(&mut tx, expiry);
+            before(&mut tx).unwrap();
+            tx
+        });
+        after(&mut tx).unwrap();
+        assert_eq!(tx.get(KS, b"n").unwrap().map(|value| value.bytes).as_deref(), expected);
+        tx.commit().wait().unwrap();
+        assert_eq!(get(&client, b"n").as_deref(), expected);
+    }
+}

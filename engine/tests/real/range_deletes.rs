@@ -265,3 +265,22 @@ fn watches_see_a_range_delete_live_and_from_the_log() {
     engine.close().unwrap();
     check(watch(&Engine::open(dir.path(), options()).unwrap()));
 }
+
+#[test]
+fn one_compaction_frees_the_pages_of_a_range_that_no_snapshot_sees() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    let db = engine.client();
+    fill(&db, KS, KEYS, 15_500);
+    // This stores the values in pages.
+    (0..KEYS).for_each(|number| _ = db.append(KS, &key(number), b"v", WriteOptions::default()).wait().unwrap());
+    engine.compact().unwrap();
+    let (full, snapshot) = (table_bytes(&engine), db.snapshot().unwrap());
+    db.delete_range(range(1, KEYS), WriteOptions::default()).wait().unwrap();
+    engine.compact().unwrap();
+    assert_eq!(db.get_at(&snapshot, KS, &key(1)).unwrap().unwrap().bytes.len(), 15_501);
+    drop(snapshot);
+    engine.compact().unwrap();
+    assert!(table_bytes(&engine) < full / 8, "{} of {full}", table_bytes(&engine));
+    assert!(contents(&db) == Map::from([(key(0), vec![b'v'; 15_501])]));
+}

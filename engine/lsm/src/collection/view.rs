@@ -23,6 +23,12 @@ pub trait View {
     fn shard_of(&self, key: &[u8]) -> ShardId;
     /// The wall-clock time that decides expiry, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
+
+    /// Like [`View::now_ms`], but it stands still during an operation of several steps.
+    #[doc(hidden)]
+    fn issued_ms(&self) -> u64 {
+        self.now_ms()
+    }
 }
 
 /// The pages of one key's collection.

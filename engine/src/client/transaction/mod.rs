@@ -29,6 +29,7 @@ pub use self::updates::UpdateResults;
 
 use self::updates::DeferredOps;
 use super::commit::{DeferredCommit, FirstPhase, PreparedCommit, Validation};
+use super::range_set::RangeSet;
 use super::{Client, Snapshot, WriteOptions};
 use crate::prepared::Prepare;
 use crate::receipts::RequestId;
@@ -329,6 +330,10 @@ impl Transaction {
                 isolation: self.options.isolation,
                 view: self.view.take(),
                 reads: std::mem::take(&mut self.reads),
+                scanned: match self.options.isolation {
+                    Isolation::Snapshot => RangeSet::new(self.scans.iter()),
+                    Isolation::StrictSerializable => RangeSet::default(),
+                },
                 scans: std::mem::take(&mut self.scans),
                 expires: self.expires,
                 locked: std::mem::take(&mut self.locked),

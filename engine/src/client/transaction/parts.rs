@@ -55,6 +55,7 @@ impl Transaction {
             view: Some(Arc::clone(&view)),
             reads: unlocked.filter_map(|key| Some((key.clone(), *self.reads.get(key)?))).collect(),
             scans: self.scans[first_scan..].to_vec(),
+            scanned: Default::default(),
             expires: self.expires,
             locked: BTreeSet::new(),
             status: Arc::clone(&self.status),

@@ -49,7 +49,8 @@ impl Transaction {
     /// Buffers the deletion of all keys of a range, including those that the transaction has written
     /// so far. Its later reads see the range as empty, except for its later writes.
     ///
-    /// This is not a read: the commit also deletes keys that others have written in the meantime.
+    /// This is not a read: the commit also deletes keys that others have written in the meantime,
+    /// but conflicts if the transaction has read them.
     /// Like a write outside a transaction, it does not wait for key locks; their holders conflict.
     pub fn delete_range(&mut self, range: ScanRange) -> Result<()> {
         self.check_writable()?;

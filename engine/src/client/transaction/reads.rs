@@ -206,7 +206,7 @@ impl Transaction {
         written.map(|write| self.value_of(write)).or_else(|| self.deleted_ranges.covers(keyspace, key).then_some(None))
     }
 
-    /// A buffered put expires by the clock, as it does for the blind updates of the commit.
+    /// A buffered put expires by the clock, as it does for the transaction's blind updates.
     pub(super) fn value_of(&self, write: &TxWrite) -> Option<Value> {
         write.to_value().filter(|value| value.expiry.is_never() || !value.expiry.is_past(self.wall_ms()))
     }

@@ -135,7 +135,8 @@ impl Transaction {
     ) -> Result<usize> {
         self.check_writable()?;
         session.map_or(Ok(()), |session| self.client.check_session_key(session))?;
-        let op = Deferred::Update { keyspace, key: key.to_vec(), update, owner: session.map(|session| session.id) };
+        let (owner, issued_ms) = (session.map(|session| session.id), self.wall_ms());
+        let op = Deferred::Update { keyspace, key: key.to_vec(), update, owner, issued_ms };
         op.check_sizes()?;
         self.defer_with_result(op)
     }
@@ -217,7 +218,7 @@ impl Transaction {
         // Advance the preview, so that alternating updates and reads take linear time. If that
         // fails, the next read reports the error.
         if let (Some(key), Some(current)) = (key, preview)
-            && let Ok(next) = op.preview(current, self.client.shared.clock.wall_ms())
+            && let Ok(next) = op.preview(current)
         {
             self.set_preview(key, next);
         }
@@ -260,8 +261,7 @@ impl Transaction {
             }
             value = stored?;
         }
-        let now_ms = self.client.shared.clock.wall_ms();
-        let value = positions.iter().try_fold(value, |value, at| self.deferred.ops[*at].1.preview(value, now_ms))?;
+        let value = positions.iter().try_fold(value, |value, at| self.deferred.ops[*at].1.preview(value))?;
         self.set_preview(full_key, value);
         Ok(())
     }

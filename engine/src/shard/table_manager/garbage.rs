@@ -98,11 +98,16 @@ impl<'a> LivePages<'a> {
         if self.lookups.get().is_multiple_of(LOOKUPS_PER_CACHE) {
             *tables = with_empty_caches(&tables);
         }
+        // Only a range tombstone in the tables is sure to be durable.
+        let deleted_at = |at: CommitTs| {
+            present.as_ref().map(|state| state.range_tombstones.deleted_at(keyspace, key, at.min(tables.max_ts())))
+        };
         for at in self.snapshots.iter().chain([&CommitTs::MAX]) {
             // An expired value also counts, because the clock may go back.
             if let Lookup::Found(value) = tables.get_stored(keyspace, key, *at, OnMiss::Wait)?
                 && value.kind >= Kind::FIRST_COLLECTION
                 && generation_of(value.bytes) == Some(generation)
+                && deleted_at(*at) <= Some(value.version)
             {
                 return Ok(true);
             }
