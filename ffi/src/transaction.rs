@@ -177,7 +177,8 @@ impl corering_tx_options {
 /// to it.
 pub(crate) struct Txn {
     pub db: Arc<Db>,
-    id: TransactionId,
+    /// A connected transaction must know whether its id was asked for.
+    local_id: TransactionId,
     number: TxNumber,
     /// Only `corering_transact` may commit it, so that the retry loop knows whether a retry is
     /// safe.
@@ -197,11 +198,11 @@ enum Wanted {
 impl Txn {
     fn begin(db: &Arc<Db>, options: TransactionOptions, is_managed: bool) -> Result<Txn, Failure> {
         let is_repeated = options.again.is_some();
-        let (id, number, inner) = match db.client() {
+        let (local_id, number, inner) = match db.client() {
             Local(client) => client.begin(options).map(|tx| (tx.id(), tx.number(), Local(Mutex::new(tx))))?,
-            Remote(remote) => remote.begin(options).map(|tx| (tx.id(), tx.number(), Remote(tx)))?,
+            Remote(remote) => remote.begin(options).map(|tx| (TransactionId(0), tx.number(), Remote(tx)))?,
         };
-        Ok(Txn { db: Arc::clone(db), id, number, is_managed, inner, is_repeated })
+        Ok(Txn { db: Arc::clone(db), local_id, number, is_managed, inner, is_repeated })
     }
 
     pub(crate) fn check_commit(&self) -> Result<(), Failure> {
@@ -380,7 +381,9 @@ pub unsafe extern "C" fn corering_tx_free(tx: *mut corering_tx) -> corering_stat
 pub unsafe extern "C" fn corering_tx_get_id(tx: *mut corering_tx, id: *mut corering_tx_id) -> corering_status {
     guarded!(|c| {
         let out = c.out(id).required("id")?;
-        out.set(corering_tx_id { bytes: using::<Arc<Txn>, _>(tx)?.id.0.to_be_bytes() });
+        let tx = using::<Arc<Txn>, _>(tx)?;
+        let id = if let Remote(remote) = &tx.inner { remote.id() } else { tx.local_id };
+        out.set(corering_tx_id { bytes: id.0.to_be_bytes() });
         Ok(CORERING_OK)
     })
 }

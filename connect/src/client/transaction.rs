@@ -1,5 +1,6 @@
 //! Transactions, which live at the server.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,8 @@ pub struct Transaction {
     options: TransactionOptions,
     begun: Instant,
     id: TransactionId,
+    /// The program has the id, so it may have queried the outcome.
+    is_id_known: AtomicBool,
     number: TxNumber,
     /// How it ended. A server that has lost a committed transaction would ask for a retry.
     ended: OnceLock<&'static str>,
@@ -44,7 +47,16 @@ impl Connection {
                 Object::create(&channel, &Request::Begin { options: options.clone(), late: None })?;
             (OnceLock::from(Ok(object)), identity)
         };
-        Ok(Transaction { channel, object, options, begun: Instant::now(), id, number, ended: OnceLock::new() })
+        Ok(Transaction {
+            channel,
+            object,
+            options,
+            begun: Instant::now(),
+            id,
+            is_id_known: false.into(),
+            number,
+            ended: OnceLock::new(),
+        })
     }
 
     /// Runs `f` in a transaction and commits it, again after each conflict.
@@ -87,6 +99,7 @@ impl Connection {
 
 impl Transaction {
     pub fn id(&self) -> TransactionId {
+        self.is_id_known.store(true, Relaxed);
         self.id
     }
 
@@ -105,6 +118,10 @@ impl Transaction {
             let (common, earlier) = (&self.channel.common, self.channel.common.earlier_attempt(self.number));
             let slot = earlier.map(|(slot, _)| slot).or_else(slot).unwrap_or(common.own_slot);
             let options = TransactionOptions { again: earlier.map(|(_, number)| number), ..self.options };
+            if self.is_id_known.load(Relaxed) {
+                // Waits for a leader, which tells from the age whether it may have missed that query.
+                self.channel.call::<u64>(&Request::Pause { number: None, attempt: 0, slot: Some(slot) }).wait()?;
+            }
             let late = Some(LateBegin { slot, id: self.id, age: self.begun.elapsed() });
             let (object, (_, number)) =
                 Object::create::<(TransactionId, _)>(&self.channel, &Request::Begin { options, late })?;

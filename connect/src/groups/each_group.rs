@@ -47,6 +47,7 @@ impl Group {
                     }
                 };
                 timeout(executor, self.groups.failover_timeout(), ended).await;
+                self.transactions.abort_if_unknown(id, client.clock().monotonic_ms());
                 match self.transactions.finalize_outcome(id) {
                     TxStatus::Committing => Err(unavailable()),
                     TxStatus::Ended => encoded(client.fate(id).await?),

@@ -128,10 +128,17 @@ impl Session {
         match (request.source(), request) {
             (_, Request::Begin { options, late }) => {
                 let options = TransactionOptions { durability: self.level(options.durability), ..options };
+                let age = late.as_ref().filter(|_| !options.read_only).map(|late| late.age.as_millis() as u64);
+                let age = age.map(|age| age.saturating_add(header.repeat_age_ms.unwrap_or(0)));
                 let mut span = Span::begin(group, &self.executor, options)?;
                 late.inspect(|late| span.own_part().adopt(late.id, late.age));
                 let identity = (span.own_part().id(), span.own_part().number());
                 let registration = Registration::new(&group.transactions, identity.0);
+                let now_ms = self.client.clock().monotonic_ms();
+                if age.is_some_and(|age| !group.transactions.knows_reports_since(now_ms.saturating_sub(age))) {
+                    let message = "the transaction began before a failover or split of its group; run it again";
+                    return Err(Error::new(CORERING_ERROR_CONFLICT, message));
+                }
                 self.insert(header.id, OpenSpan::new(span, Some(registration)))?;
                 encoded(identity)
             }

@@ -228,6 +228,7 @@ impl Shared {
         let services = Arc::new(services);
         Shared {
             tracking: Arc::new(Tracking::new(Arc::clone(&server.registry), Arc::clone(&services))),
+            transactions: Arc::new(OpenTransactions::new(engine.client().clock().monotonic_ms())),
             services,
             engine,
             is_follower: server.cluster.is_some(),
@@ -238,7 +239,6 @@ impl Shared {
             monitors: Monitors::default(),
             wait_lines: Default::default(),
             replica: Replica::default(),
-            transactions: Arc::default(),
             library_clients: Default::default(),
             failure_domain: Default::default(),
             running_batches: (0..server.thread_count).map(|_| CachePadded::default()).collect(),

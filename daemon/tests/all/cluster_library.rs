@@ -225,6 +225,10 @@ fn a_reported_outcome_is_final_and_a_timeout_frees_the_keys_in_all_groups() {
             Err(error) => assert!(timeout < PATIENCE, "{error}"),
         }
     };
+    let unused = db.begin(Default::default()).unwrap();
+    assert_eq!(db.fate(unused.id()).wait().unwrap(), Fate::NotCommitted);
+    let committed = unused.put(MAIN, TAGS[0].as_bytes(), b"-1").and_then(|()| unused.commit().wait());
+    assert_eq!(committed.unwrap_err().status, CORERING_ERROR_TRANSACTION_ENDED);
     let late = increment();
     assert_eq!(db.fate(late.id()).wait().unwrap(), Fate::NotCommitted);
     assert_eq!(late.commit().wait().unwrap_err().status, CORERING_ERROR_TRANSACTION_ENDED);
