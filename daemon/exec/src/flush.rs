@@ -1,11 +1,10 @@
 //! FLUSHDB and FLUSHALL.
 //!
-//! Guards: either all keys are deleted or none, even if the server crashes midway. Keys created
-//! after the command started are kept; those rewritten meanwhile may be deleted.
-//! Crash leaves: an intent record with the databases being flushed and the last commit affected.
-//! The next start deletes the remaining keys before it serves any client.
-//! Does not: hide the keys atomically. Until the reply, a reader may find only some of them
-//! deleted.
+//! Guards: a flush is one commit, unless watches or older replicas need a delete for each of many
+//! keys. It then sweeps the keys that existed at its start, which is not isolated, but deletes all
+//! or none even if the server crashes midway.
+//! Crash leaves: a sweep's intent record, with the databases and the last commit affected. The next
+//! start deletes the remaining keys before it serves any client.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -22,8 +21,7 @@ use super::context::CommandContext;
 use super::operation::{Notification, Operation};
 use crate::config::DATABASES;
 
-/// Maximum keys and bytes that one batch deletes. A flush that fits into one batch is atomic and
-/// needs no intent record.
+/// Maximum keys and bytes that one commit deletes one by one.
 const BATCH_LEN: usize = 1024;
 const BATCH_BYTES: usize = 1 << 20;
 /// Number of entries to scan between yields.
@@ -43,13 +41,11 @@ pub async fn run<F: Future<Output = ()>>(
     match (Sweep { client, databases: databases(keyspace), options, yield_now }).run().await {
         // Only a range delete reaches the keys of a damaged block, and is sure to fit on a full disk.
         Err(Error::Corrupt { .. } | Error::NoSpace { .. }) => {
-            let delete = move |tx: &mut Tx<'_>| {
-                databases(keyspace).try_for_each(|database| tx.delete_range(ScanRange::all(Keyspace(database))))
-            };
-            client.run_over(Keys::All, Vec::new(), options, delete).await?;
+            client.run_over(Keys::All, Vec::new(), options, move |tx| delete_ranges(tx, databases(keyspace))).await?;
         }
         swept => swept?,
     }
+    ctx.services.key_counts.clear();
     ctx.services.blocked_clients.wake_all_consumers();
     ctx.services.field_expiry.request_pruning();
     if ctx.notifies() {
@@ -65,21 +61,29 @@ fn databases(keyspace: Option<Keyspace>) -> Range<u16> {
 /// Returns an operation that deletes the keys atomically.
 pub fn flush_op(keyspace: Option<Keyspace>) -> Operation {
     Box::new(move |tx| {
-        let mut keys = Vec::new();
-        for keyspace in databases(keyspace).map(Keyspace) {
-            tx.revoke_refills(keyspace);
-            let scanned = tx.scan_intact(ScanRange::all(keyspace), |key, _| {
-                keys.push((keyspace, key.to_vec()));
-                true
-            });
-            match scanned {
-                Err(Error::Corrupt { .. }) => tx.delete_range(ScanRange::all(keyspace))?,
-                scanned => scanned?,
-            }
-        }
-        keys.iter().try_for_each(|(keyspace, key)| tx.delete(*keyspace, key))?;
+        delete_each(tx, databases(keyspace))?;
         Ok((Response::Ok, vec![Notification::Flushed(keyspace)]))
     })
+}
+
+fn delete_each(tx: &mut Tx<'_>, databases: Range<u16>) -> Result<(), Error> {
+    let mut keys = Vec::new();
+    for keyspace in databases.map(Keyspace) {
+        tx.revoke_refills(keyspace);
+        let scanned = tx.scan_intact(ScanRange::all(keyspace), |key, _| {
+            keys.push((keyspace, key.to_vec()));
+            true
+        });
+        match scanned {
+            Err(Error::Corrupt { .. }) => tx.delete_range(ScanRange::all(keyspace))?,
+            scanned => scanned?,
+        }
+    }
+    keys.iter().try_for_each(|(keyspace, key)| tx.delete(*keyspace, key))
+}
+
+fn delete_ranges(tx: &mut Tx<'_>, mut databases: Range<u16>) -> Result<(), Error> {
+    databases.try_for_each(|database| tx.delete_range(ScanRange::all(Keyspace(database))))
 }
 
 /// Completes the flushes that an earlier server run left unfinished.
@@ -136,8 +140,8 @@ impl<R: Fn() -> F, F: Future<Output = ()>> Sweep<'_, R> {
         // The snapshot sees every commit up to its version and no later one. So after a crash, the
         // version alone identifies the keys to delete.
         let snapshot = self.client.snapshot_async().await?;
-        if let Some(single_batch) = self.single_batch(&snapshot).await? {
-            return self.client.write_batch(single_batch, self.options).await.map(drop);
+        if self.try_one_commit(&snapshot).await? {
+            return Ok(());
         }
         let intent = encode_intent(&self.databases, snapshot.version());
         self.client.put(METADATA, &intent, b"", self.options).await?;
@@ -146,6 +150,26 @@ impl<R: Fn() -> F, F: Future<Output = ()>> Sweep<'_, R> {
         // unexpectedly later.
         let cleared = self.client.delete(METADATA, &intent, self.options).await;
         deleted.and(cleared.map(drop))
+    }
+
+    /// Deletes few keys one by one, and many by range. Returns false if neither is possible.
+    async fn try_one_commit(&self, snapshot: &Snapshot) -> Result<bool, Error> {
+        let batch = self.single_batch(snapshot).await?;
+        let (client, databases, since) = (self.client.clone(), self.databases.clone(), snapshot.version());
+        let delete = move |tx: &mut Tx<'_>| match &batch {
+            None if client.has_watches() || tx.logs_each_delete() => Ok(false),
+            None => delete_ranges(tx, databases.clone()).map(|()| true),
+            Some(batch) => {
+                for database in databases.clone() {
+                    if tx.has_changed_after(ScanRange::all(Keyspace(database)), since)? {
+                        delete_each(tx, database..database + 1)?;
+                    }
+                }
+                tx.write_all(batch, None).map(|()| true)
+            }
+        };
+        self.client.in_order().await?;
+        self.client.run_over(Keys::All, Vec::new(), self.options, delete).await
     }
 
     /// A batch that deletes all keys, if they fit into one.

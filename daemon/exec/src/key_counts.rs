@@ -18,6 +18,10 @@ impl KeyCounts {
         (Instant::now() < *until).then(|| Arc::clone(counts))
     }
 
+    pub fn clear(&self) {
+        *self.0.lock() = None;
+    }
+
     pub fn store(&self, counts: Vec<KeyCount>, elapsed: Duration) -> Arc<Vec<KeyCount>> {
         let counts = Arc::new(counts);
         *self.0.lock() = Some((Arc::clone(&counts), Instant::now() + elapsed * 100));

@@ -173,7 +173,9 @@ fn flushall_is_atomic_across_a_crash() {
     let home = tempfile::tempdir().unwrap();
     let (mut finished_at_startup, mut all) = (0, 0);
     for round in 0..6_u64 {
-        let mut server = Server::start_in(&home.path().join("data"), &["--shards", "2", "--durability", "none"]);
+        // With a history, the keys are deleted in many commits.
+        let flags = ["--shards", "2", "--durability", "none", "--history-bytes", if round < 5 { "1mb" } else { "0" }];
+        let mut server = Server::start_in(&home.path().join("data"), &flags);
         let mut client = server.client();
         let mut bytes = Vec::new();
         (0..KEYS).for_each(|i| bytes.extend(encode(&["SET", &format!("key:{i}"), "v"])));
@@ -257,4 +259,29 @@ fn randomkey_is_not_biased_towards_isolated_keys() {
     // The expected count is 200, with a standard deviation of 10.
     assert!((130..=270).contains(&low.count()), "one half comes more often");
     assert!(sampled.iter().collect::<BTreeSet<_>>().len() > 380, "the same keys come again");
+}
+
+#[test]
+fn a_flush_tears_no_concurrent_write() {
+    let server = Server::start(&["--shards", "2", "--durability", "none"]);
+    let (mut client, mut writer) = (server.client(), server.client());
+    for keys in [500, 5000, 500, 5000] {
+        client.ok(&format!("MSET last 0{}", String::from_iter((0..keys).map(|at| format!(" k{at} v")))));
+        let (is_flushed, mut written) = (AtomicBool::new(false), 0);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_flushed.load(Ordering::Relaxed) {
+                    written += 1;
+                    writer.ok(&format!("MSET k{written} v new{written} v"));
+                }
+            });
+            let flushed = client.cmd("FLUSHDB");
+            is_flushed.store(true, Ordering::Relaxed);
+            assert!(!flushed.is_error());
+        });
+        let left = Vec::from_iter((1..=written).map(|at| client.integer(&format!("EXISTS k{at} new{at}"))));
+        assert!(left.is_sorted() && !left.contains(&1), "{left:?}");
+        assert_eq!(client.integer("DBSIZE"), left.iter().sum::<i64>());
+        client.ok("FLUSHDB");
+    }
 }
