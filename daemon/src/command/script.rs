@@ -483,22 +483,29 @@ pub(super) async fn call_command(
 ) -> Result<AttemptResult, CommandError> {
     let entry = resolve_command(&request)?;
     attempt.is_all_or_nothing |= services::is_all_or_nothing(entry, request);
-    let admitted = match entry.command.accepts_argc(request.len()) {
-        true => admit(session, entry, request, Origin::Script { read_only }),
-        false => Err(CommandError::fixed("ERR Wrong number of args calling Redis command from script")),
+    let is_guard = entry.command.name == "guard";
+    let admitted = async {
+        if !entry.command.accepts_argc(request.len()) {
+            return Err(CommandError::fixed("ERR Wrong number of args calling Redis command from script"));
+        }
+        admit(session, entry, request, Origin::Script { read_only })?;
+        if is_guard {
+            guard::check_arguments(session.ctx(), request)?;
+        }
+        if session.shared().group.is_some() {
+            session.admit_lock_sessions(super::reach::lock_sessions(entry, request, session.lock_session())).await?;
+        }
+        if *checks_space {
+            cache_rules::check_space(session, [(entry, request)])?;
+            *checks_space =
+                !entry.command.flags.has(Flags::WRITE) || is_guard && guard::inner_command(entry, request).is_none();
+        }
+        Ok(())
     };
-    if entry.command.name != "guard" {
-        admitted?;
-    } else if let Err(error) = admitted.and_then(|()| guard::check_arguments(session.ctx(), request)) {
+    match admitted.await {
         // Like a stale token, this cannot be caught: the script's writes would commit unguarded.
-        return Ok(attempt.abort(error));
-    }
-    if session.shared().group.is_some() {
-        session.admit_lock_sessions(super::reach::lock_sessions(entry, request, session.lock_session())).await?;
-    }
-    if *checks_space {
-        cache_rules::check_space(session, [(entry, request)])?;
-        *checks_space = !entry.command.flags.has(Flags::WRITE);
+        Err(error) if is_guard => return Ok(attempt.abort(error)),
+        admitted => admitted?,
     }
     if let Some(audience) = spanning::receivers::audience_of(entry) {
         let mut receivers = attempt.publish(session.ctx(), audience, request.arg(1), request.arg(2));

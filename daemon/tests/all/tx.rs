@@ -557,3 +557,17 @@ fn a_delete_that_reaches_the_limit_midway_does_not_commit_in_part() {
     assert_error(&mut client, &format!("TX.DEL {id} {{t}} {long}"), "TXTOOLARGE");
     assert_error(&mut client, &format!("TX.COMMIT {id}"), "NOTX");
 }
+
+#[test]
+fn a_full_database_drops_no_guard_and_a_guard_lifts_no_limit() {
+    let server = Server::standalone(&[]);
+    let mut client = server.client();
+    assert!(!client.cmd("SESSION.OPEN").is_error());
+    let token = client.cmd("LOCK.ACQUIRE l").as_array().unwrap()[0].as_integer().unwrap();
+    client.ok(&format!("SET k {}", "x".repeat(5000)));
+    client.ok("CACHE.LIMIT 0 1000 noeviction");
+    crate::common::until("it is full", || client.cmd("SET x 1").is_error());
+    assert_error(&mut client, "EVAL redis.pcall('GUARD','l',1,'SET','x',1)redis.call('DEL','k') 0", "OOM");
+    assert_error(&mut client, &format!("EVAL redis.call('GUARD','l','{token}')redis.call('SET','k',1) 0"), "OOM");
+    assert_eq!(client.integer("STRLEN k"), 5000);
+}
