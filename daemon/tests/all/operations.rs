@@ -372,3 +372,14 @@ fn a_node_without_a_quorum_is_not_ready_and_reports_refused_writes() {
     cluster.nodes.iter_mut().flatten().for_each(Server::kill);
     until("the node reports the lost quorum", || !is_ready(&node) && refuses());
 }
+
+#[test]
+fn everysec_shortens_a_longer_interval() {
+    let server = Server::start(&[]);
+    let mut client = server.client();
+    for (before, after) in [("interval:60000", "interval:1000"), ("interval:100", "interval:100")] {
+        client.ok(&format!("CONFIG SET durability {before}"));
+        client.ok("CONFIG SET appendfsync everysec");
+        assert_eq!(client.cmd("CONFIG GET durability").as_array().unwrap()[1].as_bytes(), Some(after.as_bytes()));
+    }
+}

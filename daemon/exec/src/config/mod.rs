@@ -61,7 +61,10 @@ impl ConfigParameter {
     /// Changes the setting in a running server. Its current value is always accepted.
     pub fn change(self, settings: &mut Settings, value: &str) -> Result<(), BadValue> {
         let before = self.get(settings);
-        if value == before || value == self.show(settings) {
+        // Any interval is shown as `everysec`.
+        let is_inexact = self.name() == "appendfsync"
+            && matches!(settings.durability, corering_engine::Durability::Interval(time) if time.as_millis() > 1000);
+        if !is_inexact && (value == before || value == self.show(settings)) {
             return Ok(());
         }
         let setting = match self {
