@@ -392,6 +392,10 @@ impl BlockedClients {
         let response = match take(tx, key) {
             Ok((None, _)) => return ServeResult::Empty,
             Ok((Some(response), more)) => {
+                if !retrying.is_some_and(|retrying| Arc::ptr_eq(retrying, waiter)) {
+                    // The commit now has another client's writes, which NOLOOP must not hide.
+                    tx.set_writer_tag(0);
+                }
                 notifications.extend(more);
                 response
             }

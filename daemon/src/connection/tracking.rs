@@ -145,9 +145,10 @@ impl Tracking {
         let tracker =
             Arc::new(Tracker { client: Arc::clone(info), mode, redirected, is_broken: AtomicBool::new(false) });
         let mut is_following = self.is_following.lock();
-        self.remove(info.id);
+        // An earlier tracker is replaced without a gap, in which changes would go unreported.
         self.trackers.write().insert(info.id, Arc::clone(&tracker));
         let mut broadcasts = self.broadcasts.write();
+        remove_prefixes(&mut broadcasts, info.id);
         for prefix in &tracker.mode.prefixes {
             broadcasts.entry(prefix.clone()).or_default().push(Arc::clone(&tracker));
         }
@@ -160,20 +161,10 @@ impl Tracking {
 
     pub fn disable(&self, info: &ClientInfo) {
         let _order = self.is_following.lock();
-        self.remove(info.id);
+        self.trackers.write().remove(&info.id);
+        remove_prefixes(&mut self.broadcasts.write(), info.id);
         self.stripes_to_sweep.store(STRIPES, Ordering::Relaxed);
         self.update_client_info(info, None);
-    }
-
-    fn remove(&self, id: u64) {
-        let Some(tracker) = self.trackers.write().remove(&id) else { return };
-        let mut broadcasts = self.broadcasts.write();
-        for prefix in &tracker.mode.prefixes {
-            if let Some(all) = broadcasts.get_mut(prefix) {
-                all.retain(|other| other.client.id != id);
-            }
-        }
-        broadcasts.retain(|_, all| !all.is_empty());
     }
 
     /// Updates the tracking fields of CLIENT LIST.
@@ -266,21 +257,30 @@ impl Tracking {
         }
     }
 
-    fn invalidate_readers(&self, key: &[u8], writer: u64) {
+    /// `writer` is the id of a NOLOOP client, or zero. It stays a reader, because it may have sent
+    /// its read behind this write. Returns whether it is one.
+    fn invalidate_readers(&self, key: &[u8], writer: u64) -> bool {
         if self.keys.load(Ordering::Acquire) == 0 {
-            return;
+            return false;
         }
-        let Some(readers) = self.stripe(key).lock().readers.remove(key) else { return };
-        self.keys.fetch_sub(1, Ordering::Relaxed);
+        let mut stripe = self.stripe(key).lock();
+        let Some((name, mut readers)) = stripe.readers.remove_entry(key) else { return false };
+        let own = readers.iter().position(|id| *id == writer).map(|at| readers.remove(at));
+        match own {
+            Some(id) => _ = stripe.readers.insert(name, vec![id]),
+            None => _ = self.keys.fetch_sub(1, Ordering::Relaxed),
+        }
+        drop(stripe);
         self.items.fetch_sub(readers.len(), Ordering::Relaxed);
         let trackers = self.trackers.read();
-        for tracker in readers.iter().filter_map(|id| trackers.get(id)) {
+        for tracker in readers.iter().chain(&own).filter_map(|id| trackers.get(id)) {
             let is_own = tracker.mode.no_loop && tracker.client.id == writer;
             // A client that is now in BCAST mode may have read the key before.
             if !is_own && !tracker.mode.broadcasts {
                 self.invalidate(tracker, None, &[key]);
             }
         }
+        own.is_some()
     }
 
     /// Invalidates keys for the BCAST clients whose prefixes match. Each client gets one message
@@ -411,6 +411,13 @@ impl Tracking {
     }
 }
 
+fn remove_prefixes(broadcasts: &mut BTreeMap<Vec<u8>, Vec<Arc<Tracker>>>, id: u64) {
+    broadcasts.retain(|_, all| {
+        all.retain(|tracker| tracker.client.id != id);
+        !all.is_empty()
+    });
+}
+
 impl Follower for Tracking {
     fn touched(&self, touched: &[Touched]) {
         let is_client_write = |change: &&Touched| change.keyspace.0 < DATABASES && change.mark != FLUSH_MARK;
@@ -420,7 +427,11 @@ impl Follower for Tracking {
             }
             self.broadcast(touched.iter().filter(is_client_write));
         }
-        touched.iter().filter(is_client_write).for_each(|change| self.invalidate_readers(&change.key, change.mark));
+        for change in touched.iter().filter(is_client_write) {
+            if self.invalidate_readers(&change.key, change.mark) && !change.expiry.is_never() {
+                self.expiries.set(change.keyspace, &change.key, change.expiry);
+            }
+        }
     }
 
     fn touched_keyspace(&self, keyspace: Keyspace, mark: u64) {

@@ -222,3 +222,32 @@ fn a_change_of_users_counts_only_the_nodes_that_have_saved_it() {
     obstacles.iter().for_each(|path| std::fs::remove_dir(path).unwrap());
     until("the saves are repeated", || !client.cmd("ACL SETUSER u").is_error());
 }
+
+#[test]
+fn a_blocked_command_holds_back_no_redirected_invalidation() {
+    let cluster = two_groups(&[]);
+    let [mut target, mut reader, mut writer] = [(); 3].map(|()| Client::connect(cluster.port(0)));
+    let id = target.integer("CLIENT ID");
+    target.cmd("SUBSCRIBE __redis__:invalidate");
+    reader.ok(&format!("CLIENT TRACKING on REDIRECT {id}"));
+    reader.cmd("GET {a}cached");
+    reader.send(&["BLPOP", "a", "0"]).unwrap();
+    until("it blocks", || writer.text("CLIENT LIST").contains("cmd=blpop"));
+    writer.ok("SET {a}cached 1");
+    assert!(text(&target.reply().unwrap()).contains("__redis__:invalidate"));
+}
+
+#[test]
+fn neither_a_reset_nor_a_failed_wait_hides_a_possible_loss() {
+    let mut cluster = two_groups(&["--durability", "none"]);
+    let mut clients = ["RESET", "WAIT 1 0.5"].map(|line| (Client::connect(cluster.port(0)), line));
+    clients.iter_mut().for_each(|(client, _)| client.ok("SET a 1"));
+    (1..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    await_status(&cluster, "(2 of 2 groups)");
+    cluster.start(1, &[]);
+    until("a write succeeds", || !Client::connect(cluster.port(0)).cmd("SET a 2").is_error());
+    for (mut client, line) in clients {
+        client.cmd(line);
+        expect(&mut client, "WAIT 1 0 => 0");
+    }
+}

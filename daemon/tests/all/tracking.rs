@@ -81,14 +81,18 @@ fn invalidations_match_redis() {
         z SET k 9
         a MGET k l
         a MSET k 1 l 2
-        z MSET k 1 l 2
+        a MGET k l
+        z SET k 1
+        z SET l 2
         a GET k
         a MULTI
         a INCR k
+        a GET k
         a EXEC
         z INCR k
         a GET k
         a EVAL redis.call('incr',KEYS[1]) 1 k
+        a GET k
         z INCR k
         a CLIENT TRACKING on BCAST
         a RESET
@@ -467,6 +471,7 @@ fn a_cached_key_is_invalidated_however_it_was_read() {
     for (reads, write) in [
         ("CLIENT TRACKING on OPTIN;CLIENT CACHING yes;READ STRONG GET a", "SET a 1"),
         ("CLIENT TRACKING on OPTOUT;CLIENT CACHING no;GET;GET b", "SET b 1"),
+        ("CLIENT TRACKING on OPTOUT;CLIENT CACHING no;MULTI;GET x;DISCARD;GET d", "SET d 1"),
         ("SELECT 1;SET c 1 PX 3000;SELECT 0;CLIENT TRACKING on;GET c;SELECT 1;GET c", "PING"),
     ] {
         let mut reader = server.client();
@@ -488,4 +493,38 @@ fn an_expiry_during_a_prepared_transaction_is_invalidated_after_it() {
     std::thread::sleep(std::time::Duration::from_millis(3500));
     assert!(!writer.cmd("TX.ROLLBACKPREPARED p").is_error());
     assert!(String::from_utf8_lossy(&reader.raw_reply().unwrap()).contains("invalidate"));
+}
+
+#[test]
+fn noloop_tracks_a_read_behind_the_own_write() {
+    let server = Server::start(&["--shards", "2"]);
+    for (pipeline, write) in [
+        ("SET a 1;GET a", "SET a 2"),
+        ("DEL a b;MGET a b", "SET a 2"),
+        ("SET a 1;GET a;SETNX a 3", "SET a 2"),
+        ("MULTI;INCR a;GET a;EXEC", "SET a 2"),
+        ("EVAL return{redis.call('incr','a'),redis.call('get','a')} 1 a", "SET a 2"),
+        ("MULTI;SET a 1 PX 500;GET a;EXEC", "PING"),
+    ] {
+        let mut reader = server.client();
+        reader.cmd("HELLO 3");
+        reader.ok("CLIENT TRACKING on NOLOOP");
+        let lines = Vec::from_iter(pipeline.split(';').map(|line| encode(&Vec::from_iter(line.split(' ')))));
+        reader.send_raw(&lines.concat()).unwrap();
+        lines.iter().for_each(|_| assert!(!reader.reply().unwrap().is_error(), "{pipeline}"));
+        server.client().cmd(write);
+        await_invalidation(&mut reader);
+    }
+}
+
+#[test]
+fn noloop_reports_the_move_of_a_client_that_the_own_push_has_unblocked() {
+    let server = Server::standalone(&["--shards", "1"]);
+    let (mut reader, mut worker) = (server.client(), server.client());
+    worker.send(&["BLMOVE", "jobs", "doing", "LEFT", "RIGHT", "0"]).unwrap();
+    until("it blocks", || reader.text("INFO clients").contains("blocked_clients:1"));
+    for line in ["HELLO 3", "CLIENT TRACKING on NOLOOP", "LLEN doing", "RPUSH jobs x"] {
+        assert!(!reader.cmd(line).is_error());
+    }
+    await_invalidation(&mut reader);
 }

@@ -27,6 +27,10 @@ impl UnsyncedWrites {
         *self = UnsyncedWrites { term: Some(term), has_earlier: self.may_be_lost(term) };
     }
 
+    pub fn is_empty(self) -> bool {
+        self.term.is_none() && !self.has_earlier
+    }
+
     pub fn on_synced(&mut self) {
         self.term = None;
     }

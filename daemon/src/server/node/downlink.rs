@@ -209,12 +209,14 @@ impl Downlink {
         }
         self.server.count_active(session.connection());
         let (started_ms, waited_ms) = (session.monotonic_ms(), batch.waited_ms);
+        let caching_at = session.caching().is_some_and(|it| it.override_applies_next(false)).then_some(batch.answered);
         let attempt = loop {
             let context = (batch.queued.is_some() && self.leader.shared.group.is_some()).then(|| session.context());
             match execute(session, &batch).await {
                 Some(attempt) if attempt.met_intent.get() == Some(true) => {
                     context.into_iter().for_each(|context| session.set_context(context));
                     (batch.answered, batch.since_ms, batch.is_retry) = (attempt.delivered, attempt.since_ms, true);
+                    session.set_next_caching(caching_at == Some(batch.answered));
                     self.thread.sleep(POLL_INTERVAL).await;
                     batch.waited_ms = waited_ms + session.monotonic_ms() - started_ms;
                 }

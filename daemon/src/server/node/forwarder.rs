@@ -367,6 +367,7 @@ impl Forwarder {
         }
         while !session.is_closing() && !session.info().is_killed() {
             self.catch_up(session).await;
+            others.iter().for_each(|others| others.redirect(session, &mut self.standing.redirected));
             self.term = self.link.term.get();
             self.batch.may_have_lost_writes = self.unsynced.may_be_lost(self.term);
             if session.shared().is_follower() || !self.is_root() {
@@ -379,7 +380,11 @@ impl Forwarder {
                 return Some(std::mem::take(&mut self.batch));
             }
             if self.batch.is_answered() {
-                if self.batch.may_have_lost_writes && self.is_wait() {
+                if self.batch.may_have_lost_writes
+                    && self.is_wait()
+                    && !self.batch.is_muted
+                    && super::wait::is_valid(self.batch.commands.get(0))
+                {
                     self.unsynced.on_reported(self.term);
                 }
                 self.thread.return_lane(self.batch.id);
@@ -453,6 +458,7 @@ impl Forwarder {
             && !session.info().is_killed()
         {
             if remote.is_blocked {
+                others.iter().for_each(|others| others.redirect(session, &mut self.standing.redirected));
                 // The mailbox wakes this task for each frame.
                 let channel = Rc::clone(&remote.channel);
                 let has_news = || {

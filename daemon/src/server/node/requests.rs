@@ -225,6 +225,9 @@ impl NodeConnection {
                 Box::pin(self.fetch_leader_info(request)).await;
             }
             self.run_at_node(request).await;
+            if self.forwarder.tracks() && !self.session.is_queueing() && !entry.full_name.starts_with("client|") {
+                self.forwarder.end_caching(&self.session);
+            }
             if entry.full_name == "reset" {
                 self.forwarder.reset(&self.session);
                 self.router.reset();

@@ -85,6 +85,11 @@ impl Others<'_> {
         self.root.has_news() || all.any(|forwarder| forwarder.has_news())
     }
 
+    /// Passes on the running session's invalidations, which its command may hold up for long.
+    pub fn redirect(&self, session: &Session, invalidations: &mut Vec<Vec<Vec<u8>>>) {
+        invalidations.drain(..).for_each(|keys| self.root.redirect(session, keys));
+    }
+
     pub async fn catch_up(&mut self, session: &mut Session) {
         Box::pin(self.root.catch_up(session)).await;
         Box::pin(Routing { router: self.router, session, root: self.root }.catch_up()).await;
@@ -120,15 +125,18 @@ impl Router {
     /// Below `sync`, WAIT needs to know which leaders have acknowledged the connection's writes.
     pub fn is_stateless(&self, session: &Session) -> bool {
         self.listeners.is_unused()
-            && self
-                .forwarders
-                .all
-                .values()
-                .all(|it| it.state().is_empty() && session.settings().durability == Durability::Sync)
+            && self.forwarders.all.values().all(|it| {
+                it.state().is_empty() && it.unsynced.is_empty() && session.settings().durability == Durability::Sync
+            })
     }
 
     pub fn reset(&mut self) {
-        *self = Router::new(Rc::clone(&self.forwarders.server), self.used_groups());
+        let fresh = Router::new(Rc::clone(&self.forwarders.server), self.used_groups());
+        for (group, old) in std::mem::replace(self, fresh).forwarders.all {
+            if !old.unsynced.is_empty() {
+                self.forwarders.get_or_create(&old.thread, group, |new| new.unsynced = old.unsynced);
+            }
+        }
     }
 
     /// See [`Forwarder::catch_up`], which `root` must have run.

@@ -21,6 +21,11 @@ fn highest_counts(request: Request<'_>) -> Option<&'static [i64]> {
     }
 }
 
+/// Whether this is a wait that replies with counts, and not with an error about its arguments.
+pub(super) fn is_valid(request: Request<'_>) -> bool {
+    highest_counts(request).is_some() && parse_i64(request.arg(request.len() - 1)).is_some_and(|timeout| timeout >= 0)
+}
+
 fn with_counts(request: Request<'_>, counts: &[i64]) -> OwnedRequest {
     let mut args = Vec::from_iter(request.iter().map(<[u8]>::to_vec));
     args[1..].iter_mut().zip(counts).for_each(|(arg, count)| *arg = count.to_string().into_bytes());
@@ -49,7 +54,12 @@ impl Routing<'_> {
                 continue;
             };
             let zeros = vec![0; highest.len()];
+            let before = Vec::from_iter(self.router.forwarders.all.iter().map(|(group, it)| (*group, it.unsynced)));
+            let root_before = self.root.unsynced;
             let lowest = self.lowest_counts(with_counts(request, &zeros).request()).await.unwrap_or(zeros);
+            // The transaction may fail, so this does not count as the report of a possible loss.
+            self.root.unsynced = root_before;
+            before.into_iter().for_each(|(group, unsynced)| self.forwarder(group).unsynced = unsynced);
             limited.push(with_counts(request, if lowest.is_empty() { highest } else { &lowest }).request());
         }
         limited
@@ -64,7 +74,11 @@ impl Routing<'_> {
         }
         let (mut args, mut lowest) = (Vec::from_iter(request.iter().map(<[u8]>::to_vec)), Vec::new());
         for group in known {
-            let reply = decode(&self.ask(group, OwnedRequest::from_args(&args).request()).await?.0);
+            let reply = match self.ask(group, OwnedRequest::from_args(&args).request()).await {
+                // An error would hide a possible loss, which a group reports only once.
+                Err(_) if lowest.iter().max() == Some(&0) => continue,
+                answer => decode(&answer?.0),
+            };
             let counts = reply.as_array().unwrap_or(std::slice::from_ref(&reply));
             lowest.resize(counts.len(), i64::MAX);
             for ((lowest, count), wanted) in lowest.iter_mut().zip(counts).zip(&mut args[1..]) {
@@ -72,6 +86,12 @@ impl Routing<'_> {
                 // Otherwise each group would wait the whole timeout for the same dead node.
                 *wanted = parse_i64(wanted).unwrap_or(0).min(*lowest).to_string().into_bytes();
             }
+        }
+        // The root group has acknowledged the writes from before the cluster grew.
+        let term = self.root.thread.root_link.term.get();
+        if !lowest.is_empty() && self.root.unsynced.may_be_lost(term) {
+            self.root.unsynced.on_reported(term);
+            lowest.fill(0);
         }
         Ok(lowest)
     }
