@@ -42,6 +42,8 @@ pub struct ScriptAttempt {
     /// The latest commit when the script first read all keys, if it did.
     full_scan_ts: Option<CommitTs>,
     draft: OpenDraft,
+    /// The Unix time of its first command on keys.
+    issued_ms: Option<u64>,
     notifications: Vec<Notification>,
     /// The script published a message. It must be delivered even if keyspace notifications are off.
     publishes: bool,
@@ -150,6 +152,7 @@ impl CommandContext {
                 attempt.seen_keys.insert(entry);
             }
         }
+        let issued_ms = *attempt.issued_ms.get_or_insert_with(|| self.wall_ms());
         let result = self.client().run_uncommitted(&attempt.shards, |tx| {
             for (keyspace, key) in new_keys {
                 attempt.watched.push(WatchedKey::capture(tx, keyspace, key)?);
@@ -157,7 +160,7 @@ impl CommandContext {
             if starts_full_scan {
                 attempt.full_scan_ts = Some(tx.last_commit());
             }
-            tx.with_draft(&mut attempt.draft, |tx| op(tx))
+            tx.with_draft(&mut attempt.draft, |tx| tx.issued_at(issued_ms, &mut op))
         });
         match result {
             None => {

@@ -187,7 +187,7 @@ impl<'t, 'a> KeyCell<'t, 'a> {
         names: impl IntoIterator<Item = &'f [u8]>,
         f: impl FnOnce(&mut Edit<'_>) -> Result<T, CommandError>,
     ) -> Result<T, CommandError> {
-        let (now_ms, mut expired) = (self.tx.now_ms(), 0);
+        let (now_ms, mut expired) = (self.issued_ms(), 0);
         let (result, after) = self.edit_without_event(HASH, |hash| {
             expired = fields::remove_expired(hash, now_ms, Budget::COMMAND)?;
             if expired > 0 {
@@ -237,7 +237,7 @@ impl<'t, 'a> KeyCell<'t, 'a> {
             self.notify_collection(HASH, "hexpired");
             return self.delete();
         }
-        let now_ms = self.tx.now_ms();
+        let now_ms = self.issued_ms();
         self.edit(HASH, "hexpired", |hash| Ok(fields::remove_expired(hash, now_ms, Budget::BACKGROUND).map(drop)?))
     }
 
@@ -252,6 +252,8 @@ impl<'t, 'a> KeyCell<'t, 'a> {
         let existed = self.get()?.is_some();
         if existed {
             self.tx.delete(self.keyspace, self.key)?;
+        } else {
+            self.revoke_refill();
         }
         let ((), after) = self.tx.edit(self.keyspace, self.key, value_type.kind, value_type.trees, f)?;
         self.is_changed = true;
@@ -290,5 +292,10 @@ impl<'t, 'a> KeyCell<'t, 'a> {
 
     pub fn now_ms(&self) -> u64 {
         self.tx.now_ms()
+    }
+
+    /// The time by which fields and new TTLs expire. It stands still during an EXEC or a script.
+    pub fn issued_ms(&self) -> u64 {
+        self.tx.issued_ms()
     }
 }

@@ -72,11 +72,12 @@ impl ExecBatch {
 
 impl CommandContext {
     /// Runs the whole batch atomically. Returns `None`, without any effect, if a watched key has
-    /// changed.
+    /// changed. `issued_ms` is the Unix time before its commands were prepared.
     pub async fn run_exec_batch(
         &self,
         batch: ExecBatch,
         watched: Vec<WatchedKey>,
+        issued_ms: u64,
     ) -> Result<Option<Vec<ExecResult>>, CommandError> {
         let ExecBatch { mut keys, all_keys, guards, mut ops, results, barriers, is_all_or_nothing } = batch;
         if is_all_or_nothing && let Some(error) = results.iter().flatten().find_map(ExecResult::error) {
@@ -114,7 +115,7 @@ impl CommandContext {
                 let (mut op_responses, mut notifications) = (Vec::with_capacity(ops.len()), Vec::new());
                 let mut budget = limits.budget();
                 for (at, op) in ops.iter_mut().enumerate() {
-                    let (response, more) = op(tx)?;
+                    let (response, more) = tx.issued_at(issued_ms, op)?;
                     if let Some(error) = rollback_error(&response) {
                         return Err(error);
                     }

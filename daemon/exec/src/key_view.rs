@@ -105,7 +105,7 @@ impl<'a> KeyView<'a> {
                 return f(collection);
             }
             let mut hash = Edit::of(collection);
-            fields::remove_expired(&mut hash, self.now_ms(), Budget::UNLIMITED)?;
+            fields::remove_expired(&mut hash, self.view.issued_ms(), Budget::UNLIMITED)?;
             hash.look(f)
         })
     }
@@ -122,7 +122,7 @@ impl<'a> KeyView<'a> {
                 return f(stored);
             }
             let mut hash = Edit::of(stored);
-            fields::remove_if_expired(&mut hash, names, self.now_ms())?;
+            fields::remove_if_expired(&mut hash, names, self.view.issued_ms())?;
             hash.look(f)
         })
     }
@@ -147,17 +147,16 @@ impl<'a> KeyView<'a> {
     /// How many fields of the hash have not expired.
     pub fn field_count(&self) -> Result<u64, CommandError> {
         self.with_stored(HASH, |hash| {
-            Ok(hash.tree(0)?.len().saturating_sub(fields::expired_count(hash, self.now_ms())?))
+            Ok(hash.tree(0)?.len().saturating_sub(fields::expired_count(hash, self.view.issued_ms())?))
         })
     }
 
-    /// The time by which expiry is judged.
     pub fn now_ms(&self) -> u64 {
         self.view.now_ms()
     }
 
     fn has_expired_fields(&self, hash: &Collection<'_>) -> corering_engine::Result<bool> {
-        Ok(fields::first_expiry(hash)?.is_some_and(|first_ms| first_ms <= self.now_ms()))
+        Ok(fields::first_expiry(hash)?.is_some_and(|first_ms| first_ms <= self.view.issued_ms()))
     }
 
     /// The earliest expiry time of a hash's fields. It may be in the past.

@@ -461,3 +461,39 @@ fn each_error_of_a_called_command_is_counted_once() {
     let stats = client.text("INFO errorstats");
     assert!(stats.contains("errorstat_ERR:count=4\r"), "{stats}");
 }
+
+#[test]
+fn nothing_expires_in_the_middle_of_a_script_or_exec() {
+    let server = Server::start(&[]);
+    let mut client = server.client();
+    let call = |line: &str| format!("reply = redis.call('{}') ", line.replace(' ', "','"));
+    let pause = "local from = os.clock() while os.clock() < from + 0.12 do end ";
+    for (first, then, expected) in [
+        ("SET k 100 PX 100", "INCR k", 101),
+        ("SET k 100;PEXPIRE k 100", "INCR k", 101),
+        ("SET k 100;GETEX k PX 100", "INCR k", 101),
+        ("HSET k f 100;PEXPIRE k 100", "HINCRBY k f 1", 101),
+        ("HSET k f 100;HPEXPIRE k 100 FIELDS 1 f", "HINCRBY k f 1", 101),
+        ("HSETEX k PX 100 FIELDS 1 f 100", "HLEN k", 1),
+        ("SET k 100", "EXPIRE k 0;EXISTS k", 0),
+        ("HSET k f 100", "HEXPIRE k 0 FIELDS 1 f;EXISTS k", 0),
+    ] {
+        let first = format!("DEL k;{first}");
+        let [before, after] = [&*first, then].map(|lines| String::from_iter(lines.split(';').map(call)));
+        let script = format!("local reply {before}{pause}{after}return reply");
+        assert_eq!(client.call(&["EVAL", &script, "1", "k"]), Value::Integer(expected), "{script}");
+
+        // Preparing the long command takes more than the TTL.
+        let (first, long) = (first.replace("PX 100", "PX 1").replace("E k 100", "E k 1"), " {k}x 1".repeat(10_000));
+        format!("MULTI;{first};MSET{long};{then}").split(';').for_each(|line| assert!(!client.cmd(line).is_error()));
+        assert_eq!(client.cmd("EXEC").as_array().unwrap().last(), Some(&Value::Integer(expected)), "{first}");
+    }
+}
+
+#[test]
+fn a_queue_keeps_the_real_time_during_a_script() {
+    let server = Server::start(&[]);
+    let script = "redis.call('MQ.SEND', 'q', 'body', 'DELAY', 50) \
+        local from = os.clock() while os.clock() < from + 0.1 do end return #redis.call('MQ.RECEIVE', 'q')";
+    assert_eq!(server.client().call(&["EVAL", script, "1", "q"]), Value::Integer(1));
+}

@@ -177,7 +177,7 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
             return exec_with_scripts(session, &queue, &watched).await;
         }
         let selected = session.keyspace();
-        let mut batch = ExecBatch::default();
+        let (mut batch, issued_ms) = (ExecBatch::default(), session.wall_ms());
         for (entry, request) in queued_commands(&queue).filter(|(entry, _)| is_in_atomic_op(entry)) {
             batch.is_all_or_nothing |= is_all_or_nothing(entry, request);
             if is_barrier(entry, request) {
@@ -197,7 +197,7 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
             }
             batch.add(prepared);
         }
-        match session.ctx().run_exec_batch(batch, watched).await {
+        match session.ctx().run_exec_batch(batch, watched, issued_ms).await {
             Ok(results) => reply_exec(session, &queue, selected, results).await,
             Err(error) => {
                 session.select(selected);

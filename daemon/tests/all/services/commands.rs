@@ -159,9 +159,19 @@ fn every_kind_of_delete_refuses_a_refill_that_began_before() {
     let (server, client) = &mut start();
     let in_transaction = format!("TX.DEL {} k", client.text("TX.BEGIN"));
     let in_script = "EVAL return(redis.call('del','k')) 0";
-    for delete in
-        ["DEL k", "UNLINK k j", "GETDEL k", "FLUSHDB", "SWAPDB 0 1", "CACHE.INVALIDATE k", in_script, &in_transaction]
-    {
+    for delete in [
+        "DEL k",
+        "UNLINK k j",
+        "GETDEL k",
+        "EXPIRE k 0",
+        "SUNIONSTORE k {k}none",
+        "BITOP NOT k {k}none",
+        "FLUSHDB",
+        "SWAPDB 0 1",
+        "CACHE.INVALIDATE k",
+        in_script,
+        &in_transaction,
+    ] {
         if delete.starts_with("SWAPDB") && server.is_grown() {
             check(client, "SWAPDB 0 1 => ERR this request is not supported *");
             continue;

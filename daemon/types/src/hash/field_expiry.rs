@@ -102,6 +102,7 @@ fn set_expiries(
     services: &KeyspaceServices,
     fields: Request<'_>,
     at_ms: u64,
+    base_ms: u64,
     condition: Option<Condition>,
 ) -> Result<Vec<i64>, CommandError> {
     const CONDITION_NOT_MET: i64 = 0;
@@ -110,7 +111,7 @@ fn set_expiries(
     if cell.get()?.is_none() {
         return Ok(vec![NO_FIELD; fields.len()]);
     }
-    let is_past = at_ms <= cell.now_ms();
+    let is_past = at_ms <= base_ms.max(cell.issued_ms());
     let results: Vec<i64> = cell.edit_fields(if is_past { "hdel" } else { "hexpire" }, fields.iter(), |hash| {
         let mut apply = |field: &[u8]| -> Result<i64, CommandError> {
             if !hash.tree(0).contains(field)? {
@@ -153,7 +154,7 @@ fn expire_at<'a>(
         check_type(cell)?;
         let at_ms = parse_expiry_ms(request.arg(2), unit, base_ms, name)?;
         let (condition, fields) = condition_and_fields(request)?;
-        Ok(array(&set_expiries(cell, &services, fields, at_ms, condition)?, form))
+        Ok(array(&set_expiries(cell, &services, fields, at_ms, base_ms, condition)?, form))
     })
 }
 
@@ -294,12 +295,12 @@ fn hgetex<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         check_type(cell)?;
         let options = ExOptions::parse(owned_request.request(), ExCommand::Get, now_ms)?;
         let fields = options.fields(owned_request.request());
-        if matches!(options.expiry, Some(NewExpiry::At(at_ms)) if at_ms <= cell.now_ms()) {
+        if matches!(options.expiry, Some(NewExpiry::At(at_ms)) if at_ms <= now_ms.max(cell.issued_ms())) {
             return Ok(values(&take_fields(cell, fields, budget)?, form));
         }
         let found = get_values(cell, fields, budget)?;
         match options.expiry {
-            Some(NewExpiry::At(at_ms)) => drop(set_expiries(cell, &services, fields, at_ms, None)?),
+            Some(NewExpiry::At(at_ms)) => drop(set_expiries(cell, &services, fields, at_ms, now_ms, None)?),
             Some(NewExpiry::Persist) => drop(persist(cell, fields)?),
             Some(NewExpiry::Keep) | None => {}
         }
@@ -308,7 +309,8 @@ fn hgetex<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
 }
 
 fn hsetex<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
-    let options = ExOptions::parse(request, ExCommand::Set, ctx.wall_ms())?;
+    let now_ms = ctx.wall_ms();
+    let options = ExOptions::parse(request, ExCommand::Set, now_ms)?;
     let (owned_request, services) = (OwnedRequest::new(request), Arc::clone(ctx.services()));
     Work::update_collection(request.arg(1), move |cell| {
         let pairs = options.fields(owned_request.request()).pairs();
@@ -323,7 +325,7 @@ fn hsetex<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
             }
         }
         let at_ms = if let Some(NewExpiry::At(at_ms)) = options.expiry { Some(at_ms) } else { None };
-        let is_past = at_ms.is_some_and(|at_ms| at_ms <= cell.now_ms());
+        let is_past = at_ms.is_some_and(|at_ms| at_ms <= now_ms.max(cell.issued_ms()));
         cell.edit_fields("hset", names(), |hash| {
             for (field, value) in pairs.clone() {
                 hash.put(0, field, value)?;

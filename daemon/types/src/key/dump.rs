@@ -129,7 +129,7 @@ fn restore<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
             }
             let (value, expiry) = decoded.as_ref().map_err(Clone::clone)?;
             let mut notifications = Vec::new();
-            if expiry.is_past(tx.now_ms()) {
+            if expiry.is_past(tx.issued_ms()) {
                 if exists {
                     tx.delete(keyspace, key)?;
                     notifications.push(Notification::single_event(keyspace, key, KeyEvent::Del));

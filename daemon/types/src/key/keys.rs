@@ -205,11 +205,17 @@ fn expire_at<'a>(_: &CommandContext, request: Request<'a>, unit: Unit, base_ms: 
     let condition = ExpireCondition::parse(request)?;
     let requested = expiry::from_unix_ms(expiry::parse_signed(request.arg(2), unit, base_ms, name)?);
     Work::update(request.arg(1), move |cell| {
-        let Some(found) = cell.get()? else { return Ok(Response::Integer(0)) };
+        let is_past = requested.is_past(base_ms.max(cell.issued_ms()));
+        let Some(found) = cell.get()? else {
+            if is_past {
+                cell.revoke_refill();
+            }
+            return Ok(Response::Integer(0));
+        };
         if !condition.allows(found.expiry, requested) {
             return Ok(Response::Integer(0));
         }
-        if requested.is_past(cell.now_ms()) {
+        if is_past {
             cell.delete()?;
         } else {
             cell.set_expiry(requested)?;

@@ -337,6 +337,7 @@ fn bitop<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
             tx.delete(keyspace, target)?;
             vec![Notification::single_event(keyspace, target, KeyEvent::Del)]
         } else {
+            tx.revoke_refill(keyspace, target);
             Vec::new()
         };
         Ok((Response::Integer(len as i64), notifications))

@@ -207,7 +207,7 @@ impl<N: Number> Increment<N> {
         }
         let text = after.print();
         match self.expiry.filter(|_| !self.keeps_expiry || current.is_never()) {
-            Some(expiry) if expiry.is_past(cell.now_ms()) => {
+            Some(expiry) if expiry.is_past(cell.issued_ms()) => {
                 if exists {
                     cell.delete()?;
                 }

@@ -290,7 +290,7 @@ fn getex<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         let Some(found) = cell.get_full()? else { return Ok(Response::Null) };
         let (bytes, current) = (require_string(found)?.bytes.to_vec(), found.expiry);
         let new_expiry = expiry.clone()?.unwrap_or(Expiry::NEVER);
-        if new_expiry.is_past(cell.now_ms()) {
+        if new_expiry.is_past(cell.issued_ms()) {
             cell.delete()?;
         } else if new_expiry != current {
             cell.set_expiry(new_expiry)?;
