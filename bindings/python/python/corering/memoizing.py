@@ -77,6 +77,9 @@ def _plain_content(value: Any, kind: Any) -> bytes:
 def _added_attributes(value: object, base: type) -> dict[str, Any]:
     """The attributes of an instance of a subclass of `base`, except for the slots of `base`."""
     attributes = dict(getattr(value, "__dict__", {}))
+    if base is tuple and hasattr(value, "_fields"):
+        # Row factories give all their named tuples one class name.
+        attributes["_fields"] = value._fields
     for kind in type(value).__mro__:
         # The subclasses within pathlib keep only caches in their slots.
         if kind not in base.__mro__ and (base is not pathlib.PurePath or kind.__module__ != base.__module__):
