@@ -309,9 +309,10 @@ def test_memoize_sees_what_a_subclass_hides(db: corering.Database) -> None:
         value.unit = unit
         return value
 
+    row: Any = collections.namedtuple
     pairs: list[tuple[object, object]] = [
         (MultiValueDict({"id": [1, 9]}), MultiValueDict({"id": [2, 9]})),
-        (collections.namedtuple("Row", "payer payee")(1, 2), collections.namedtuple("Row", "payee payer")(1, 2)),
+        (row("Row", "payer payee")(1, 2), row("Row", "payee payer")(1, 2)),
         (Rounded(1.1), Rounded(1.2)),
         (Head([1, 2]), Head([1, 3])),
         (with_unit(Slotted, unit="m"), with_unit(Slotted, unit="s")),
