@@ -185,6 +185,11 @@ pub fn next_check_of(client: &Client, keyspace: Keyspace, key: &[u8]) -> corerin
     }
 }
 
+/// Whether a commit that readers do not see yet gives a value to a key that they find absent.
+fn is_being_renewed(client: &Client, keyspace: Keyspace, key: &[u8]) -> bool {
+    matches!(client.run_uncommitted(&[client.shard_of(key)], |tx| tx.version(keyspace, key)), Some(Ok(Some(_))))
+}
+
 /// Scans all keys for those that have an expiry.
 pub async fn scan_expiring_keys(
     client: Client,
@@ -233,6 +238,9 @@ impl KeyspaceServices {
         }
         while let Some((keyspace, key)) = self.expiries.take_due(client.clock().wall_ms()) {
             match next_check_of(client, keyspace, &key) {
+                Ok(None) if is_being_renewed(client, keyspace, &key) => {
+                    self.expiries.set(keyspace, &key, Expiry::at_ms(client.clock().wall_ms() + 100));
+                }
                 Ok(None) => self.publish_event(keyspace, &key, Event::Expired),
                 // The expiry was changed without a notification.
                 Ok(Some(expiry)) => self.expiries.set(keyspace, &key, expiry),
