@@ -35,7 +35,7 @@ for topology; do
         paxos-part) CORERING_TEST_CONSENSUS=paxos CORERING_TEST_ROLE=follower run {cluster_failover,locks,transactions,tx}:: ;;
         paxos-whole) CORERING_TEST_CONSENSUS=paxos CORERING_TEST_ROLE=follower run ;;
         three-grown-part)
-            CORERING_TEST_ROLE=three-grown run {blocking,locks,watch}:: services::commands:: scripts::a_long_ transactions::concurrent_transfers
+            CORERING_TEST_ROLE=three-grown run {blocking,locks,watch}:: services::commands:: scripts::{a_long_,nothing_expires} transactions::concurrent_transfers
             ;;
         grown-whole | three-grown-whole) CORERING_TEST_ROLE=$topology run "${on_groups[@]}" ;;
         *) usage ;;

@@ -42,8 +42,8 @@ pub struct ScriptAttempt {
     /// The latest commit when the script first read all keys, if it did.
     full_scan_ts: Option<CommitTs>,
     draft: OpenDraft,
-    /// The Unix time of its first command on keys.
-    issued_ms: Option<u64>,
+    /// The Unix time of its first command on keys, or the coordinator's.
+    pub issued_ms: Option<u64>,
     notifications: Vec<Notification>,
     /// The script published a message. It must be delivered even if keyspace notifications are off.
     publishes: bool,
@@ -155,7 +155,12 @@ impl CommandContext {
         let issued_ms = *attempt.issued_ms.get_or_insert_with(|| self.wall_ms());
         let result = self.client().run_uncommitted(&attempt.shards, |tx| {
             for (keyspace, key) in new_keys {
-                attempt.watched.push(WatchedKey::capture(tx, keyspace, key)?);
+                let mut watched = WatchedKey::capture(tx, keyspace, key)?;
+                if attempt.full_scan_ts.is_some() && tx.has_expired_since(keyspace, &watched.key, issued_ms)? {
+                    // The scan may have seen it, so its expiry is a change.
+                    watched.version = Some(watched.last_change);
+                }
+                attempt.watched.push(watched);
             }
             if starts_full_scan {
                 attempt.full_scan_ts = Some(tx.last_commit());

@@ -475,6 +475,8 @@ fn nothing_expires_in_the_middle_of_a_script_or_exec() {
         ("HSET k f 100;PEXPIRE k 100", "HINCRBY k f 1", 101),
         ("HSET k f 100;HPEXPIRE k 100 FIELDS 1 f", "HINCRBY k f 1", 101),
         ("HSETEX k PX 100 FIELDS 1 f 100", "HLEN k", 1),
+        ("SET k 100 PX 100", "COPY k a REPLACE;RENAME a b;INCR b", 101),
+        ("HSETEX k PX 100 FIELDS 1 f 100", "RENAME k a;RENAME a b;HINCRBY b f 1", 101),
         ("SET k 100", "EXPIRE k 0;EXISTS k", 0),
         ("HSET k f 100", "HEXPIRE k 0 FIELDS 1 f;EXISTS k", 0),
     ] {
@@ -496,4 +498,15 @@ fn a_queue_keeps_the_real_time_during_a_script() {
     let script = "redis.call('MQ.SEND', 'q', 'body', 'DELAY', 50) \
         local from = os.clock() while os.clock() < from + 0.1 do end return #redis.call('MQ.RECEIVE', 'q')";
     assert_eq!(server.client().call(&["EVAL", script, "1", "q"]), Value::Integer(1));
+}
+
+#[test]
+fn a_script_is_retried_if_a_key_expires_after_it_was_listed() {
+    let server = Server::standalone(&[]);
+    let mut client = server.client();
+    client.ok("SET k 100 PX 500");
+    let script = "for _, key in ipairs(redis.call('KEYS', '*')) do \
+        local from = os.clock() while os.clock() < from + 0.6 do end redis.call('INCR', key) end";
+    assert_eq!(client.call(&["EVAL", script, "0"]), Value::Null);
+    assert_eq!(client.cmd("GET k"), Value::Null);
 }

@@ -194,7 +194,7 @@ impl Validation {
     fn has_changed(&self, tx: &Tx<'_>, key @ (keyspace, name): &Key) -> Result<bool> {
         let (Isolation::Snapshot, Some(view)) = (self.isolation, &self.view) else { return Ok(false) };
         Ok(tx.last_change(*keyspace, name)? > view.read_ts(tx.shard_of(name))
-            || self.has_read(key) && tx.has_expired_since(*keyspace, name, &view.now())?)
+            || self.has_read(key) && tx.has_expired_since(*keyspace, name, view.now().unix_ms)?)
     }
 
     fn check_ranges(&self, tx: &Tx<'_>, ranges: &[Range]) -> Result<()> {

@@ -639,12 +639,14 @@ impl<'a> Tx<'a> {
         Ok(part.state.version(keyspace, key, part.read_ts)?.unwrap_or(CommitTs::ZERO))
     }
 
-    /// Whether the key's stored value was live at `then`, and has expired.
-    pub(crate) fn has_expired_since(&self, keyspace: Keyspace, key: &[u8], then: &Now) -> Result<bool> {
+    /// Whether the key's stored value was live at `unix_ms`, and has expired.
+    #[doc(hidden)]
+    pub fn has_expired_since(&self, keyspace: Keyspace, key: &[u8], unix_ms: u64) -> Result<bool> {
         let (part, scratch) = (self.shard_for(key)?, Scratch::default());
         let Lookup::Found(value) = part.state.get_stored_in(keyspace, key, part.read_ts, &scratch)? else {
             return Ok(false);
         };
+        let then = Now { unix_ms, ..*self.now() };
         Ok(self.now().is_past(value.expiry, value.version) && !then.is_past(value.expiry, value.version))
     }
 

@@ -75,6 +75,8 @@ pub struct Spanning {
     own: SlotRange,
     map: Arc<SlotMap>,
     writes: bool,
+    /// See [`ScriptAttempt::issued_ms`].
+    issued_ms: u64,
     pub options: PartOptions,
     /// The time spent on calls to other groups.
     pub waited: Duration,
@@ -95,6 +97,7 @@ impl Spanning {
             own,
             map,
             writes: false,
+            issued_ms: session.wall_ms(),
             options: PartOptions { writer, ..PartOptions::default() },
             waited: Duration::ZERO,
         })
@@ -122,9 +125,9 @@ impl Spanning {
             Some((self.slots_of(span.first).ok().filter(|slots| span.is_within(*slots))?, request))
         });
         let remote = Vec::from_iter(placed.filter(|(slots, _)| *slots != self.own));
-        let messages = remote
-            .into_iter()
-            .map(|(slots, it)| (GroupId::of(slots), Message::command(session.ctx(), &self.options, it)));
+        let messages = remote.into_iter().map(|(slots, it)| {
+            (GroupId::of(slots), Message::command(session.ctx(), &self.options, self.issued_ms, it))
+        });
         let started = Instant::now();
         let result = self.txn.run_ahead(messages).await;
         self.waited += started.elapsed();
@@ -195,7 +198,9 @@ pub async fn commit<T>(
             let (mut spanning, mut attempt) = (Spanning::new(session)?, ScriptAttempt::default());
             if conflicts >= CONFLICTS_MAX && !used.is_empty() {
                 spanning.txn.reserve(used.clone()).await.map_err(command_error)?;
+                spanning.issued_ms = session.wall_ms();
             }
+            attempt.issued_ms = Some(spanning.issued_ms);
             if !spanning.watch(session, &mut attempt, watched).await? {
                 return Ok(None);
             }

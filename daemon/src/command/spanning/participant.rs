@@ -66,11 +66,12 @@ impl Message {
         Message { watched: Some(keys), ..Message::default() }.to_bytes()
     }
 
-    pub fn command(ctx: &CommandContext, options: &PartOptions, request: Request<'_>) -> Vec<u8> {
+    /// The attempt's time follows the message, where earlier releases ignore it.
+    pub fn command(ctx: &CommandContext, options: &PartOptions, issued_ms: u64, request: Request<'_>) -> Vec<u8> {
         let (CommandContext { keyspace, is_script, lock_session, .. }, mut command) = (ctx, Requests::default());
         command.push(request);
         let is_resp3 = ctx.protocol == Protocol::Resp3;
-        Message {
+        let message = Message {
             watched: None,
             command,
             keyspace: *keyspace,
@@ -78,8 +79,10 @@ impl Message {
             is_script: *is_script,
             lock_session: *lock_session,
             options: options.clone(),
-        }
-        .to_bytes()
+        };
+        let mut bytes = message.to_bytes();
+        bytes.extend(issued_ms.to_bytes());
+        bytes
     }
 }
 
@@ -244,7 +247,9 @@ impl Draft for CommandDraft {
                 ControlFlow::Break(reply) => return Ok(reply),
             };
             let malformed = || CallError::Failed("a group has sent a malformed command".to_owned());
-            let (message, ctx) = (Message::take(&mut &*bytes).ok_or_else(malformed)?, &mut self.ctx);
+            let mut input = &*bytes;
+            let (message, ctx) = (Message::take(&mut input).ok_or_else(malformed)?, &mut self.ctx);
+            self.attempt.issued_ms = u64::take(&mut input).or(self.attempt.issued_ms);
             if let Some(watched) = message.watched {
                 for key in watched {
                     ctx.client.owns(key.key()).then_some(()).ok_or(CallError::Unavailable)?;

@@ -119,7 +119,7 @@ impl Spanning {
         let remote = parts
             .iter()
             .filter(|(group, _)| *group != own)
-            .map(|(group, part)| (*group, Message::command(ctx, &self.options, *part)));
+            .map(|(group, part)| (*group, Message::command(ctx, &self.options, self.issued_ms, *part)));
         let mut replies = self.send(remote.collect()).await?.into_iter();
         let mut responses = Vec::new();
         for (group, part) in parts {
@@ -328,6 +328,7 @@ impl Division<'_> {
         }
         let [ctx, values] = [self.ctx, &self.values].map(|ctx| CommandContext { keyspace: SCRATCH, ..ctx.clone() });
         let (mut scratch, mut originals) = (ScriptAttempt::default(), Vec::new());
+        scratch.issued_ms = self.attempt.issued_ms;
         for (key, is_written) in is_written {
             let copy = to_copy(self.call(&[b"dump", key]).await?, self.call(&[b"pexpiretime", key]).await?)?;
             to_value(run_here(&values, &mut scratch, restore(key, &copy).request()).await?)?;

@@ -164,6 +164,7 @@ fn every_kind_of_delete_refuses_a_refill_that_began_before() {
         "UNLINK k j",
         "GETDEL k",
         "EXPIRE k 0",
+        "GETEX k PXAT 1",
         "SUNIONSTORE k {k}none",
         "BITOP NOT k {k}none",
         "FLUSHDB",

@@ -287,6 +287,9 @@ fn getex<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         return Work::read(request.arg(1), reply_string);
     }
     Work::read_and_update(ctx, request.arg(1), move |cell| {
+        if matches!(expiry, Ok(Some(expiry)) if expiry.is_past(cell.issued_ms())) {
+            cell.revoke_refill();
+        }
         let Some(found) = cell.get_full()? else { return Ok(Response::Null) };
         let (bytes, current) = (require_string(found)?.bytes.to_vec(), found.expiry);
         let new_expiry = expiry.clone()?.unwrap_or(Expiry::NEVER);
