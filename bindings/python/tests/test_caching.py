@@ -304,6 +304,13 @@ def test_memoize_sees_what_a_subclass_hides(db: corering.Database) -> None:
     class Point:
         x: int
 
+    @dataclasses.dataclass
+    class Query:
+        owner: dataclasses.InitVar[str]
+
+        def __post_init__(self, owner: str) -> None:
+            self.tenant = owner
+
     def with_unit(kind: Any, *arguments: object, unit: object) -> object:
         value = kind(*arguments)
         value.unit = unit
@@ -312,6 +319,7 @@ def test_memoize_sees_what_a_subclass_hides(db: corering.Database) -> None:
     row: Any = collections.namedtuple
     pairs: list[tuple[object, object]] = [
         (MultiValueDict({"id": [1, 9]}), MultiValueDict({"id": [2, 9]})),
+        (Query("a"), Query("b")),
         (row("Row", "payer payee")(1, 2), row("Row", "payee payer")(1, 2)),
         (Rounded(1.1), Rounded(1.2)),
         (Head([1, 2]), Head([1, 3])),

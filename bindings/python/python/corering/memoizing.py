@@ -88,6 +88,21 @@ def _added_attributes(value: object, base: type) -> dict[str, Any]:
     return attributes
 
 
+def _dataclass_content(value: Any) -> bytes:
+    kind, fields = type(value), {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if "__dataclass_fields__" not in vars(kind):
+        return _encode({**_added_attributes(value, object), **fields})
+    if inspect.signature(kind).parameters.keys() - fields.keys():
+        # Arguments such as an `InitVar` end up in other attributes.
+        added = _added_attributes(value, object)
+        lazy = {name for name in added if isinstance(getattr(kind, name, None), functools.cached_property)}
+        try:
+            return _encode({**{name: added[name] for name in added.keys() - lazy}, **fields})
+        except (TypeError, RecursionError):
+            warn(f"only the fields of {kind.__name__} are part of its cache key; pass key=function to memoize")
+    return _encode(fields)
+
+
 def _content(value: Any) -> bytes:
     kind = type(value)
     if isinstance(value, enum.Enum):
@@ -99,8 +114,7 @@ def _content(value: Any) -> bytes:
         shown, stored, added = _plain_content(value, kind), _plain_content(value, base), _added_attributes(value, base)
         return _encode((shown, stored, added)) if added or shown != stored else shown
     if dataclasses.is_dataclass(kind):
-        added = {} if "__dataclass_fields__" in vars(kind) else _added_attributes(value, object)
-        return _encode({**added, **{field.name: getattr(value, field.name) for field in dataclasses.fields(value)}})
+        return _dataclass_content(value)
     raise TypeError(f"an argument of type {kind.__name__} has no stable cache key; pass key=function to memoize")
 
 
