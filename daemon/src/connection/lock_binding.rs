@@ -40,9 +40,15 @@ impl Session {
     /// Binds the session to this connection. It is kept alive while the connection is open, and
     /// ends `grace` after it closes.
     pub fn bind_lock_session(&mut self, key: SessionKey, grace: Duration) {
+        self.shared().lock_sessions.own(key.id, self.connection.info.id);
+        self.keep_lock_session(key, grace);
+    }
+
+    /// Keeps alive a session that this connection owns.
+    pub(super) fn keep_lock_session(&mut self, key: SessionKey, grace: Duration) {
         self.bound.retain(|(id, _)| *id != key.id);
         self.bound.push((key.id, grace));
-        self.server.bind(key, self.connection.info.id);
+        self.server.keep_alive(key, self.connection.info.id);
     }
 
     /// Stops using the session, if it is this connection's current one.

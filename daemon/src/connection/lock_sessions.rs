@@ -5,7 +5,7 @@
 //! locks that it loses.
 //! Does not: keep bound sessions alive. The housekeeping task of the connection's thread does.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -22,8 +22,8 @@ pub struct LockSessions {
     users: Mutex<HashMap<SessionId, Vec<Arc<ClientInfo>>>>,
     /// The latest losses of sessions without a user, whose node may be cut off for the moment.
     undelivered: Mutex<VecDeque<LockLost>>,
-    /// The owner of each bound session: the last connection that bound it.
-    owners: Mutex<HashMap<SessionId, u64>>,
+    /// The owners of each bound session: the last connection that bound it, and any that resumed.
+    owners: Mutex<HashMap<SessionId, HashSet<u64>>>,
     /// Sessions whose connection has closed, each with a unique number for that event.
     orphans: Mutex<HashMap<SessionId, u64>>,
     last_number: AtomicU64,
@@ -55,21 +55,28 @@ impl LockSessions {
 
     pub fn own(&self, session: SessionId, client: u64) {
         self.adopt(session);
-        self.owners.lock().insert(session, client);
+        self.owners.lock().insert(session, HashSet::from([client]));
+    }
+
+    /// Resumes the binding of a connection that had lost its leader. Another connection may have
+    /// bound the session earlier or later, so the session stays until both have closed.
+    pub fn resume(&self, session: SessionId, client: u64) {
+        self.adopt(session);
+        self.owners.lock().entry(session).or_default().insert(client);
     }
 
     pub fn is_owner(&self, session: SessionId, client: u64) -> bool {
-        self.owners.lock().get(&session) == Some(&client)
+        self.owners.lock().get(&session).is_some_and(|owners| owners.contains(&client))
     }
 
-    /// Called when a connection closes. Returns whether it owned the session.
+    /// Called when a connection closes. Returns whether it was the session's last owner.
     pub fn disown(&self, session: SessionId, client: u64) -> bool {
-        let mut owners = self.owners.lock();
-        let is_owner = owners.get(&session) == Some(&client);
-        if is_owner {
-            owners.remove(&session);
+        let mut all = self.owners.lock();
+        let was_last = all.get_mut(&session).is_some_and(|owners| owners.remove(&client) && owners.is_empty());
+        if was_last {
+            all.remove(&session);
         }
-        is_owner
+        was_last
     }
 
     /// Marks a session whose connection has closed. Returns the number of this event.

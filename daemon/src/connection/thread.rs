@@ -57,18 +57,12 @@ impl ServerThread {
         self.now_ms.get()
     }
 
-    /// Binds a lock session to a connection of this thread, which keeps it alive from now on.
-    pub fn bind(&self, key: SessionKey, client: u64) {
-        self.shared.lock_sessions.own(key.id, client);
-        self.keep_alive(key, client);
-    }
-
     /// Keeps alive a session that is already bound to one of this thread's connections.
     pub fn keep_alive(&self, key: SessionKey, client: u64) {
         self.bound.borrow_mut().insert((key.id, client), key);
     }
 
-    /// The key of a live session that this connection was the last to bind.
+    /// The key of a live session that this connection owns.
     pub fn owned_session(&self, id: SessionId, client: u64) -> Option<SessionKey> {
         self.bound.borrow().get(&(id, client)).copied().filter(|_| self.shared.lock_sessions.is_owner(id, client))
     }

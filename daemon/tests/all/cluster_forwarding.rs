@@ -240,6 +240,34 @@ fn a_client_whose_node_was_silent_learns_of_the_lock_that_it_has_lost() {
 }
 
 #[test]
+fn a_connection_of_a_silent_node_does_not_take_its_session_back() {
+    let cluster = Cluster::new(&["--failover", "2000"]);
+    let (leader, follower) = leader_and_follower(&cluster);
+    let (mut old, mut new) = (connect(&cluster, follower, &["HELLO 3"]), connect(&cluster, leader, &[]));
+    let key = old.cmd("SESSION.OPEN TTL 600000 BIND 0");
+    let [id, secret] = [0, 1].map(|at| crate::dumps::flat(&key.as_array().unwrap()[at]));
+    old.cmd("LOCK.ACQUIRE door");
+    old.send_raw(b"SUBSCRIBE probe\r\n").unwrap();
+    let subscribers = |count| {
+        let mut client = connect(&cluster, leader, &[]);
+        until("the leader has noticed", || client.integer("PUBLISH probe x") == count);
+    };
+    subscribers(1);
+    let node = cluster.nodes[follower].as_ref().unwrap();
+    node.signal("STOP");
+    subscribers(0);
+    new.ok(&format!("SESSION.USE {id} {secret} BIND 0"));
+    node.signal("CONT");
+    subscribers(1);
+    drop(old);
+    subscribers(0);
+    let mut rival = connect(&cluster, leader, &["SESSION.OPEN BIND 0"]);
+    assert_contains(crate::dumps::flat(&rival.cmd("LOCK.ACQUIRE door WAIT 300")), "LOCKTIMEOUT");
+    drop(new);
+    assert!(rival.cmd("LOCK.ACQUIRE door WAIT 20000").as_array().is_some());
+}
+
+#[test]
 fn the_status_names_a_node_with_another_failover_timeout() {
     let mut cluster = Cluster::unstarted(&[]);
     cluster.start(0, &["--failover", "2000"]);

@@ -212,7 +212,8 @@ impl Session {
             self.shared().lock_sessions.notify_undelivered(key.id);
         }
         for BoundSession { key, grace_ms } in state.bound {
-            self.bind_lock_session(key, Duration::from_millis(grace_ms));
+            self.shared().lock_sessions.resume(key.id, self.info().id);
+            self.keep_lock_session(key, Duration::from_millis(grace_ms));
         }
         self.transactions().set_lost(state.transactions);
         self.watches.last_id = state.last_watch_id;
