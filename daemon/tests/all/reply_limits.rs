@@ -203,3 +203,17 @@ fn a_long_reply_takes_little_memory() {
     ];
     assert!(grown.iter().all(|mib| *mib < 60), "{grown:?} MiB");
 }
+
+#[test]
+fn a_refused_read_of_several_streams_consumes_none() {
+    let server = start("1mb");
+    let client = &mut server.client();
+    client.ok("XGROUP CREATE long g 0 MKSTREAM");
+    fill(client, 50_000, &["XADD long * f $"]);
+    for key in ["a", "b", "c", "d"] {
+        client.ok(&format!("XGROUP CREATE {key} g 0 MKSTREAM"));
+        client.cmd(&format!("XADD {key} * f kept"));
+        assert_refused(&client.cmd(&format!("XREADGROUP GROUP g c NOACK STREAMS {key} long > >")), key);
+        assert!(flat(&client.cmd(&format!("XREADGROUP GROUP g c STREAMS {key} >"))).contains("kept"), "{key}");
+    }
+}

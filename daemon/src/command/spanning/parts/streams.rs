@@ -72,6 +72,9 @@ impl Division<'_> {
                 Response::Raw(mut bytes) if bytes.starts_with(&header(1)) => {
                     found.push(bytes.split_off(header(1).len()))
                 }
+                Response::Failed(error) if entry.command.name == "xreadgroup" && !found.is_empty() => {
+                    return Err(error);
+                }
                 error => return Ok(error),
             }
         }
