@@ -30,12 +30,13 @@ for topology; do
     skipped=()
     [[ $topology != *grown ]] || mapfile -t skipped < <(sed '/^#/d' scripts/grown-differences.txt)
     case $topology-$extent in
-        follower-part) CORERING_TEST_ROLE=follower run {blocking,locks,pubsub,revocation,scripts,tracking,transactions,tx,watch}:: services::commands:: ;;
+        follower-part) CORERING_TEST_ROLE=follower run {blocking,locks,pubsub,revocation,scripts,tracking,transactions,tx,watch}:: services::commands:: ordering::a_last ;;
         follower-whole) CORERING_TEST_ROLE=follower run ;;
         paxos-part) CORERING_TEST_CONSENSUS=paxos CORERING_TEST_ROLE=follower run {cluster_failover,locks,transactions,tx}:: ;;
         paxos-whole) CORERING_TEST_CONSENSUS=paxos CORERING_TEST_ROLE=follower run ;;
         three-grown-part)
-            CORERING_TEST_ROLE=three-grown run {blocking,locks,watch}:: services::commands:: scripts::{a_long_,nothing_expires} transactions::concurrent_transfers
+            CORERING_TEST_ROLE=three-grown run {blocking,locks,watch}:: services::commands:: scripts::{a_long_,nothing_expires} transactions::concurrent_transfers \
+                reply_limits::a_refused_read
             ;;
         grown-whole | three-grown-whole) CORERING_TEST_ROLE=$topology run "${on_groups[@]}" ;;
         *) usage ;;

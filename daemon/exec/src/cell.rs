@@ -187,14 +187,20 @@ impl<'t, 'a> KeyCell<'t, 'a> {
         names: impl IntoIterator<Item = &'f [u8]>,
         f: impl FnOnce(&mut Edit<'_>) -> Result<T, CommandError>,
     ) -> Result<T, CommandError> {
-        let (now_ms, mut expired) = (self.issued_ms(), 0);
+        let (now_ms, mut expired, mut first_ms) = (self.issued_ms(), 0, None);
         let (result, after) = self.edit_without_event(HASH, |hash| {
             expired = fields::remove_expired(hash, now_ms, Budget::COMMAND)?;
             if expired > 0 {
                 fields::remove_if_expired(hash, names, now_ms)?;
             }
+            if fields::may_expire(hash) {
+                first_ms = hash.look(fields::first_expiry)?;
+            }
             f(hash)
         })?;
+        if let Some(first_ms) = first_ms {
+            self.tx.depend_on_expiry(Some(self.key), Expiry::at_ms(first_ms));
+        }
         if expired > 0 {
             self.notify_collection(HASH, "hexpired");
         }

@@ -177,10 +177,13 @@ impl ExpiryTracker {
     }
 }
 
-/// A key's expiry, or a moment from now if a prepared transaction holds it. `None` if it does not exist.
+/// A key's expiry, or a moment from now if a commit in flight or a prepared transaction may change
+/// it. `None` if it does not exist.
 pub fn next_check_of(client: &Client, keyspace: Keyspace, key: &[u8]) -> corering_engine::Result<Option<Expiry>> {
+    let after = |ms: u64| Expiry::at_ms(client.clock().wall_ms() + ms);
     match client.expiry_of(keyspace, key) {
-        Err(corering_engine::Error::Busy { .. }) => Ok(Some(Expiry::at_ms(client.clock().wall_ms() + 100))),
+        Err(corering_engine::Error::Busy { .. }) => Ok(Some(after(100))),
+        Ok(Some(expiry)) if !expiry.is_never() && expiry.is_past(client.clock().wall_ms()) => Ok(Some(after(10))),
         found => found,
     }
 }

@@ -49,10 +49,16 @@ pub fn first_expiry(hash: &Collection<'_>) -> Result<Option<u64>, Error> {
     Ok(first.and_then(|(key, _)| key.get(1..9).filter(|_| key[0] == BY_TIME)).map(decode_ms))
 }
 
+/// Whether the hash ever had an expiring field.
+#[inline]
+pub fn may_expire(hash: &Edit<'_>) -> bool {
+    hash.trees() > TIMES
+}
+
 /// Sets a field's expiry time, or clears it with `None`.
 #[inline]
 pub fn set_expiry(hash: &mut Edit<'_>, field: &[u8], at_ms: Option<u64>) -> Result<(), Error> {
-    if hash.trees() <= TIMES {
+    if !may_expire(hash) {
         if at_ms.is_none() {
             return Ok(());
         }
@@ -105,7 +111,7 @@ impl Budget {
 #[inline]
 pub fn remove_expired(hash: &mut Edit<'_>, now_ms: u64, budget: Budget) -> Result<usize, Error> {
     let (mut count, mut bytes) = (0, 0);
-    while hash.trees() > TIMES && count < budget.fields && bytes < budget.bytes {
+    while may_expire(hash) && count < budget.fields && bytes < budget.bytes {
         let scratch = Scratch::default();
         let Some(([BY_TIME, rest @ ..], _)) = hash.tree(TIMES).at_in(0, &scratch)? else { break };
         let Some((at_ms, field)) = rest.split_first_chunk() else { break };

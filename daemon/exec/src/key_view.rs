@@ -147,6 +147,9 @@ impl<'a> KeyView<'a> {
     /// How many fields of the hash have not expired.
     pub fn field_count(&self) -> Result<u64, CommandError> {
         self.with_stored(HASH, |hash| {
+            if let Some(first_ms) = fields::first_expiry(hash)?.filter(|ms| *ms > self.view.issued_ms()) {
+                self.view.depend_on_expiry(self.key, first_ms);
+            }
             Ok(hash.tree(0)?.len().saturating_sub(fields::expired_count(hash, self.view.issued_ms())?))
         })
     }
@@ -156,7 +159,9 @@ impl<'a> KeyView<'a> {
     }
 
     fn has_expired_fields(&self, hash: &Collection<'_>) -> corering_engine::Result<bool> {
-        Ok(fields::first_expiry(hash)?.is_some_and(|first_ms| first_ms <= self.view.issued_ms()))
+        let Some(first_ms) = fields::first_expiry(hash)? else { return Ok(false) };
+        self.view.depend_on_expiry(self.key, first_ms);
+        Ok(first_ms <= self.view.issued_ms())
     }
 
     /// The earliest expiry time of a hash's fields. It may be in the past.

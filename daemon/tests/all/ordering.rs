@@ -285,3 +285,31 @@ fn a_flush_tears_no_concurrent_write() {
         client.ok("FLUSHDB");
     }
 }
+
+#[test]
+fn a_last_moment_renewal_leaves_no_gap() {
+    let server = Server::start(&[]);
+    let (mut writer, mut reader) = (server.client(), server.client());
+    for (create, renew, read) in [
+        ("SET k v PX 30", "PERSIST k", "EXISTS k"),
+        ("HSETEX h PX 30 FIELDS 1 f v", "HPERSIST h FIELDS 1 f", "HEXISTS h f"),
+    ] {
+        // The delay converges on the last moment.
+        let (mut delay, step) = (Duration::from_millis(27), Duration::from_micros(300));
+        for _ in 0..60 {
+            let began = Instant::now();
+            assert!(!writer.cmd(create).is_error());
+            std::thread::sleep(delay.saturating_sub(began.elapsed()));
+            let mut was_absent = false;
+            std::thread::scope(|scope| {
+                let renewal = scope.spawn(|| assert!(!writer.cmd(renew).is_error()));
+                while !renewal.is_finished() {
+                    was_absent |= reader.cmd(read) == Value::Integer(0);
+                }
+            });
+            let is_renewed = reader.cmd(read) == Value::Integer(1);
+            assert!(!(was_absent && is_renewed) || began.elapsed() > Duration::from_secs(1), "{renew}");
+            delay = if is_renewed { delay + step } else { delay - step };
+        }
+    }
+}

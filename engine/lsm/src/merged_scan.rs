@@ -102,6 +102,8 @@ pub struct MergedScan<'a> {
     /// `None` if there are no range tombstones.
     window: Option<Box<ScanWindow>>,
     now: Now,
+    /// Parts with an earlier time than `now`.
+    delays: Vec<(usize, u64)>,
     /// A cursor has met a damaged block.
     has_gaps: bool,
     skips_gaps: bool,
@@ -186,6 +188,7 @@ impl<'a> MergedScan<'a> {
             fast_fence,
             window,
             now,
+            delays: Vec::new(),
             has_gaps,
             skips_gaps: false,
             ahead: Bound::Unbounded,
@@ -201,6 +204,18 @@ impl<'a> MergedScan<'a> {
     pub fn skipping_gaps(mut self, skips: bool) -> MergedScan<'a> {
         self.skips_gaps = skips;
         self
+    }
+
+    /// Evaluates the expiries of one part at an earlier time.
+    pub fn delay_expiry(&mut self, part: usize, unix_ms: u64) {
+        self.delays.push((part, unix_ms));
+    }
+
+    #[inline]
+    fn has_value(&self, source: &ShardCursor<'_>, position: &Position) -> bool {
+        let has_value_at =
+            |&(part, unix_ms): &(usize, u64)| part == source.part && position.has_value(&Now { unix_ms, ..self.now });
+        position.has_value(&self.now) || self.delays.iter().any(has_value_at)
     }
 
     /// Makes the scan skip known deleted ranges while it moves forward.
@@ -646,7 +661,7 @@ impl<'a> MergedScan<'a> {
                     self.count_range_deleted(deleted)?;
                     continue;
                 }
-                if position.has_value(&self.now) && source.owns(position) && !(self.has_gaps && self.is_lost(one)) {
+                if self.has_value(source, position) && source.owns(position) && !(self.has_gaps && self.is_lost(one)) {
                     return Ok(Some(one));
                 }
                 if position.deleted {
@@ -696,7 +711,7 @@ impl<'a> MergedScan<'a> {
                 continue;
             };
             if newest.is_none_or(|(known, ..)| known < position.ts) {
-                newest = Some((position.ts, position.has_value(&self.now), i));
+                newest = Some((position.ts, self.has_value(source, position), i));
             }
         }
         if self.has_gaps

@@ -194,7 +194,7 @@ impl Validation {
     fn has_changed(&self, tx: &Tx<'_>, key @ (keyspace, name): &Key) -> Result<bool> {
         let (Isolation::Snapshot, Some(view)) = (self.isolation, &self.view) else { return Ok(false) };
         Ok(tx.last_change(*keyspace, name)? > view.read_ts(tx.shard_of(name))
-            || self.has_read(key) && tx.has_expired_since(*keyspace, name, view.now().unix_ms)?)
+            || self.has_read(key) && tx.has_expired_since(*keyspace, name, view.now(tx.shard_of(name)).unix_ms)?)
     }
 
     fn check_ranges(&self, tx: &Tx<'_>, ranges: &[Range]) -> Result<()> {
@@ -220,6 +220,7 @@ impl Validation {
             if self.expires.is_past(tx.now_ms()) {
                 return fail(TxError::RangeChanged);
             }
+            tx.depend_on_expiry(None, self.expires);
         }
         Ok(())
     }

@@ -153,7 +153,7 @@ impl Client {
             }
             // No shard has an unapplied commit now. The states hold all commits up to this
             // snapshot, and all others come after it.
-            let view = self.shared.snapshots.register(&*self.shared.clock);
+            let view = self.shared.snapshots.register(&*self.shared.clock, []);
             let states =
                 cores.iter_mut().map(|core| core.start_key_count(keyspaces, now, view.newest())).collect::<Vec<_>>();
             Some((view, states))
@@ -175,6 +175,7 @@ impl Client {
         let shards: Vec<(&ReadState, CommitTs)> = views.iter().map(|(state, at)| (&***state, *at)).collect();
         let now = self.shared.clock.now();
         let is_live = |shard: usize, entry: &corering_format::block::EntryRef<'_>| {
+            let now = self.shared.shards[shard].view.time_at(shards[shard].1, now);
             matches!(entry.op, Op::Put { expiry, .. } if !now.is_past(expiry, entry.ts))
                 && self.shard_of(entry.key).index() == shard
         };

@@ -21,7 +21,7 @@ impl Client {
         if let [shard] = shards {
             return self.shared.shards.get(shard.index())?.with_core(|core| {
                 let (state, _) = is_ready(core).then(|| core.view.latest())?;
-                Some(f(&mut Tx::new(&[core.tx_shard(&state)], core.tx_context())))
+                Some(f(&mut Tx::uncommitted(&[core.tx_shard(&state)], core.tx_context())))
             });
         }
         let handles: Option<Vec<_>> = shards.iter().map(|shard| self.shared.shards.get(shard.index())).collect();
@@ -29,7 +29,7 @@ impl Client {
             let states: Vec<_> =
                 cores.iter_mut().map(|core| is_ready(core).then(|| core.view.latest().0)).collect::<Option<_>>()?;
             let parts: Vec<_> = cores.iter().zip(&states).map(|(core, state)| core.tx_shard(state)).collect();
-            Some(f(&mut Tx::new(&parts, cores.first()?.tx_context())))
+            Some(f(&mut Tx::uncommitted(&parts, cores.first()?.tx_context())))
         })
     }
 }

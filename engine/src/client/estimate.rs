@@ -36,11 +36,12 @@ impl Client {
     pub fn estimate_at(&self, snapshot: &Snapshot, range: ScanRange) -> Result<Estimate> {
         self.check_open()?;
         self.ensure_sorted()?;
-        let (keyspace, now) = (range.keyspace, snapshot.now());
+        let keyspace = range.keyspace;
         let shards: Vec<_> =
             self.shared.shards.iter().map(|handle| handle.view.at(snapshot.read_ts(handle.view.id))).collect();
         let measure = |shard: usize, key: &[u8], value: ValueRef<'_>| {
-            let is_live = !now.is_past(value.expiry, value.version) && self.shard_of(key).index() == shard;
+            let owner = self.shard_of(key);
+            let is_live = !snapshot.now(owner).is_past(value.expiry, value.version) && owner.index() == shard;
             is_live.then(|| self.entry_bytes(snapshot, keyspace, key, value)).transpose()
         };
         if let Some((keys, bytes)) = sample_range(&shards, &range.clone().into(), &measure)? {

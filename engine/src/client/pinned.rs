@@ -82,8 +82,9 @@ impl Client {
 impl Reads<'_> {
     /// See [`Client::get_pinned`].
     pub fn get_pinned(self, keyspace: Keyspace, key: &[u8]) -> Result<Option<PinnedValue>> {
-        let (state, at) = self.client.view_for_read(keyspace, key)?.latest();
-        self.pin(&state, keyspace, key, at, || self.client.shared.clock.now())
+        let view = self.client.view_for_read(keyspace, key)?;
+        let (state, at) = view.latest();
+        self.pin(&state, keyspace, key, at, || view.time_at(at, self.client.shared.clock.now()))
     }
 
     /// See [`Client::get_pinned_at`].
@@ -91,7 +92,7 @@ impl Reads<'_> {
         let view = &self.client.handle_of(key).view;
         let (state, at) = view.at(snapshot.read_ts(view.id));
         snapshot.check_intents(keyspace, key, at, &*self.client.shared.clock)?;
-        self.pin(&state, keyspace, key, at, || snapshot.now())
+        self.pin(&state, keyspace, key, at, || snapshot.now(view.id))
     }
 
     fn pin(

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use arc_swap::Guard;
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind, ShardId};
+use corering_base::now::Now;
 use corering_base::value::{Value, ValueRef};
 use corering_lsm::Lookup;
 use corering_lsm::collection::pieces::reassemble;
@@ -25,6 +26,13 @@ const LOADS_MAX: usize = 4;
 struct ShardViews(Vec<(ShardId, Guard<Arc<ReadState>>, CommitTs)>);
 
 impl ShardViews {
+    /// The time by which values expire in each state.
+    #[inline(never)]
+    fn times(&self, client: &Client) -> Vec<Now> {
+        let now = client.shared.clock.now();
+        self.0.iter().map(|(shard, _, at)| client.shared.shards[shard.index()].view.time_at(*at, now)).collect()
+    }
+
     /// Prefetches the memory that reading at most [`TOGETHER`] keys will touch, and returns their
     /// pending reads. `indexes` has the index of each key's state.
     #[inline]
@@ -202,12 +210,13 @@ impl Reads<'_> {
     #[inline]
     pub fn get_with<T>(self, keyspace: Keyspace, key: &[u8], f: impl FnOnce(Option<ValueRef<'_>>) -> T) -> Result<T> {
         let Reads { client, on_miss } = self;
-        let (state, at) = client.view_for_read(keyspace, key)?.latest();
+        let view = client.view_for_read(keyspace, key)?;
+        let (state, at) = view.latest();
         let found = match client.shared.read_flags.load(Ordering::Acquire) {
             0 => state.get_stored(keyspace, key, at, on_miss)?,
             _ => client.get_and_record(&state, keyspace, key, at, on_miss)?,
         };
-        match live(found, || client.shared.clock.now()) {
+        match live(found, || view.time_at(at, client.shared.clock.now())) {
             Some(stored) if is_indirect(&stored) => self.with_whole(&state, keyspace, key, stored, f),
             found => Ok(f(found)),
         }
@@ -251,13 +260,14 @@ impl Reads<'_> {
         if client.has_intents() {
             keys.iter().try_for_each(|key| client.view_for_read(keyspace, key).map(drop))?;
         }
-        let (mut indexes, now) = (vec![0; keys.len()], OnceCell::new());
+        let (mut indexes, times) = (vec![0; keys.len()], OnceCell::new());
         let mut views = client.views_of(keys, &mut indexes);
         client.align(&mut views);
         for (keys, indexes) in keys.chunks(TOGETHER).zip(indexes.chunks(TOGETHER)) {
             client.begin_reads(keyspace, keys)?;
-            for key in &views.prefetch(keyspace, keys, indexes, on_miss) {
-                match live(key.get_stored(on_miss)?, || *now.get_or_init(|| client.shared.clock.now())) {
+            for (key, index) in views.prefetch(keyspace, keys, indexes, on_miss).iter().zip(indexes) {
+                match live(key.get_stored(on_miss)?, || times.get_or_init(|| views.times(client))[usize::from(*index)])
+                {
                     Some(stored) if is_indirect(&stored) => {
                         self.with_whole(key.state, keyspace, key.key, stored, &mut f)?
                     }
@@ -275,7 +285,7 @@ impl Reads<'_> {
         let shard = &client.handle_of(key).view;
         let (state, at) = shard.at(snapshot.read_ts(shard.id));
         snapshot.check_intents(keyspace, key, at, &*client.shared.clock)?;
-        match live(state.get_stored(keyspace, key, at, on_miss)?, || snapshot.now()) {
+        match live(state.get_stored(keyspace, key, at, on_miss)?, || snapshot.now(shard.id)) {
             Some(stored) if stored.kind == Kind::PIECES => {
                 client.assemble_value(&state, keyspace, key, stored).map(Some)
             }

@@ -32,7 +32,7 @@ impl Reads<'_> {
             &if view.intents.any() && !client.ignores_intents { view.intents.current() } else { Default::default() };
         let (state, at) = view.latest();
         client.check_open()?;
-        Look { intents, on_miss, ..Look::new(view.id, &state, at, &*client.shared.clock) }.run(f)
+        Look { view: Some(view), intents, on_miss, ..Look::new(view.id, &state, at, &*client.shared.clock) }.run(f)
     }
 
     /// See [`Client::look_at`] and [`Reads::look`].
@@ -41,7 +41,7 @@ impl Reads<'_> {
         client.check_open()?;
         let view = &client.handle_of(key).view;
         let (state, at) = view.at(snapshot.read_ts(view.id));
-        let clock = SnapshotClock { clock: &*client.shared.clock, snapshot };
+        let clock = SnapshotClock { clock: &*client.shared.clock, now: snapshot.now(view.id) };
         Look { intents: &snapshot.intents, on_miss, ..Look::new(view.id, &state, at, &clock) }.run(f)
     }
 }
@@ -49,7 +49,7 @@ impl Reads<'_> {
 /// A clock whose wall time is fixed at the time of a snapshot.
 struct SnapshotClock<'a> {
     clock: &'a dyn Clock,
-    snapshot: &'a Snapshot,
+    now: Now,
 }
 
 impl Clock for SnapshotClock<'_> {
@@ -66,7 +66,7 @@ impl Clock for SnapshotClock<'_> {
     }
 
     fn now(&self) -> Now {
-        self.snapshot.now()
+        self.now
     }
 
     fn pause(&self, time: Duration) {

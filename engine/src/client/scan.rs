@@ -18,6 +18,7 @@ use corering_lsm::read_state::ReadState;
 use corering_lsm::value_tables::{is_reference, value_len};
 use corering_runtime::{Clock, ColdRange, LocalFuture};
 use corering_txn::TxError;
+use corering_txn::expiry_delay::ExpiryDelay;
 use corering_txn::snapshots::RegisteredSnapshot;
 
 use super::Client;
@@ -45,8 +46,8 @@ impl Snapshot {
         self.registered.at(shard)
     }
 
-    pub(super) fn now(&self) -> Now {
-        self.registered.now()
+    pub(super) fn now(&self, shard: ShardId) -> Now {
+        self.registered.now_in(shard)
     }
 
     #[inline(always)]
@@ -354,6 +355,15 @@ impl Client {
         self.with_intents(|intents| Snapshot { registered: self.register_visible(), intents })
     }
 
+    /// Fences the shards on which a commit delays expiry at `now`.
+    pub(crate) fn fence_expiry_delays(&self, now: Now) -> Vec<Pending<()>> {
+        self.shared.shards.iter().filter(|it| it.view.time_at(it.view.visible(), now) != now).map(fence).collect()
+    }
+
+    fn expiry_delays(&self) -> impl Iterator<Item = &ExpiryDelay> {
+        self.shared.shards.iter().map(|handle| &handle.view.expiry_delay)
+    }
+
     fn register_visible(&self) -> RegisteredSnapshot {
         let shards = &self.shared.shards;
         let read = || -> Vec<CommitTs> { shards.iter().map(|handle| handle.view.visible()).collect() };
@@ -370,10 +380,12 @@ impl Client {
             None
         };
         let (snapshots, clock) = (&self.shared.snapshots, &*self.shared.clock);
-        snapshots.register_visible(clock, double_collect).unwrap_or_else(|| {
+        snapshots.register_visible(clock, self.expiry_delays(), double_collect).unwrap_or_else(|| {
             // The shards are too busy for that. No watermark moves while all shards are held.
             let all: Vec<&Arc<ShardHandle>> = shards.iter().collect();
-            let held = ShardHandle::with_cores(&all, |_| snapshots.register_visible(clock, || Some(read().into())));
+            let held = ShardHandle::with_cores(&all, |_| {
+                snapshots.register_visible(clock, self.expiry_delays(), || Some(read().into()))
+            });
             held.expect("the watermarks were supplied")
         })
     }
@@ -386,7 +398,7 @@ impl Client {
             return Ok((self.view()?, Vec::new()));
         }
         let snapshot = self.with_intents(|intents| Snapshot {
-            registered: self.shared.snapshots.register(&*self.shared.clock),
+            registered: self.shared.snapshots.register(&*self.shared.clock, self.expiry_delays()),
             intents,
         });
         self.check_open()?;
@@ -470,7 +482,8 @@ impl Client {
             let owns = self.owner_filter(&state, handle.view.id, range.keyspace);
             ScanPart { state, at, owns }
         });
-        let scan = MergedScan::new(parts.collect(), range.into(), view.now())?.skipping_gaps(self.skips_damage);
+        let mut scan = MergedScan::new(parts.collect(), range.into(), view.now())?.skipping_gaps(self.skips_damage);
+        view.delays().iter().for_each(|(shard, unix_ms)| scan.delay_expiry(shard.index(), *unix_ms));
         Ok(scan.with_deleted_ranges(Arc::clone(&self.shared) as Arc<dyn DeletedRangeIndex>))
     }
 

@@ -46,7 +46,10 @@ impl Client {
         let hub = &self.shared.hub;
         // Requested before the shards are locked below, so every later commit sees the request.
         let previous = keys.wants_previous.then(|| hub.previous.add(keyspace, &keys));
-        let began_ms = options.from.map_or_else(|| self.shared.clock.wall_ms(), |_| 0);
+        // Readers may still find keys whose expiry is delayed.
+        let now = self.shared.clock.now();
+        let times = self.shared.shards.iter().map(|it| it.view.time_at(it.view.visible(), now).unix_ms);
+        let began_ms = if options.from.is_some() { 0 } else { times.fold(now.unix_ms, u64::min) };
         loop {
             let round = hub.round();
             for handle in &self.shared.shards {

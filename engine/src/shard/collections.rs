@@ -7,7 +7,7 @@
 //! Does not: log changes of large collections as edits (`edits.rs`).
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::{CommitTs, Keyspace, Kind, ShardId};
+use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind, ShardId};
 use corering_base::options::{BATCH_BYTES_MAX, VALUE_LEN_MAX};
 use corering_base::value::{Value, ValueRef};
 use corering_format::block::Op;
@@ -74,6 +74,10 @@ impl View for Tx<'_> {
 
     fn issued_ms(&self) -> u64 {
         Tx::issued_ms(self)
+    }
+
+    fn depend_on_expiry(&self, key: &[u8], unix_ms: u64) {
+        Tx::depend_on_expiry(self, Some(key), Expiry::at_ms(unix_ms));
     }
 }
 

@@ -149,6 +149,12 @@ impl CrossShardExecution<'_, '_> {
         for (shard, guard) in &self.op.guards {
             self.cores[self.shard_index(*shard)].check_guard(guard).map_err(WriteRefusal::Failed)?;
         }
+        let outcome = self.run_and_commit();
+        self.cores.iter().for_each(|core| core.view.expiry_delay.end(None));
+        outcome
+    }
+
+    fn run_and_commit(&mut self) -> std::result::Result<(), WriteRefusal> {
         let (result, writes, wait_for) = self.run();
         if writes.iter().all(WriteSet::is_empty) {
             self.end_transaction();
@@ -262,10 +268,12 @@ impl CrossShardExecution<'_, '_> {
                 && self.cores[at].has_invisible_commits()
                 && !planted(Canary::OutliveDependency)
         };
+        // The delay of an expiry ends when the shard's watermark passes the commit.
+        let delays_expiry = |at: usize| self.cores[at].view.expiry_delay.has_dependency();
         writes
             .into_iter()
             .enumerate()
-            .filter(|(at, writes)| !writes.is_empty() || depends_on(*at) || self.phase.is_some())
+            .filter(|(at, writes)| !writes.is_empty() || depends_on(*at) || delays_expiry(*at) || self.phase.is_some())
             .map(|(at, writes)| {
                 let space = space_class_of(writes.bound().logged());
                 ShardWrites { index: at, writes, space, len: 0 }
@@ -307,6 +315,7 @@ impl CrossShardExecution<'_, '_> {
             let core = &mut self.cores[part.index];
             core.tag(part.writes.writer_tag());
             let need = core.write_part(commit, participants, part.writes.bound(), level, part.space, part.len);
+            core.view.expiry_delay.end(Some(commit));
             core.commit_recent(part.writes.recent(), commit);
             needs[part.index] = (need, Some(commit));
         }

@@ -53,6 +53,7 @@ pub(crate) mod service_state;
 pub mod stages;
 pub mod table_manager;
 pub mod tx;
+mod tx_time;
 pub mod view;
 pub mod waits;
 mod watermark;

@@ -188,7 +188,11 @@ impl Proposer {
         if self.has_load_marker.swap(false, Ordering::SeqCst) {
             writer.note_load_marker();
         }
-        let entries = writer.finish(head(attached.shards.len(), through, attached.clock.now()), entry_len_max);
+        // A commit of the next proposal may delay an expiry.
+        let now = attached.clock.now();
+        let times = self.shards().map(|(_, shard)| shard.view.time_at(through, now));
+        let now = times.min_by_key(|time| time.unix_ms).unwrap_or(now);
+        let entries = writer.finish(head(attached.shards.len(), through, now), entry_len_max);
         if planted(Canary::AcknowledgeBeforeQuorum) {
             self.on_committed(&ends);
         }

@@ -12,6 +12,7 @@ use corering_lsm::value_tables::is_reference;
 use corering_lsm::{Lookup, Scratch};
 use corering_runtime::{Clock, ColdRange, OnMiss};
 
+use super::view::ShardView;
 use crate::prepared::{INTENT_CONFLICT, IntentSet};
 
 /// Returns the value of a lookup, unless it is deleted, missing or expired.
@@ -29,6 +30,8 @@ pub struct Look<'a> {
     pub(crate) state: &'a ReadState,
     pub(crate) at: CommitTs,
     pub(crate) clock: &'a dyn Clock,
+    /// The shard whose commits in flight may delay `clock`.
+    pub(crate) view: Option<&'a ShardView>,
     pub(crate) intents: &'a IntentSet,
     pub(crate) on_miss: OnMiss,
     /// The first read that failed because its data is not in memory.
@@ -38,7 +41,16 @@ pub struct Look<'a> {
 impl<'a> Look<'a> {
     /// A view for the engine's own reads, which intents do not stop.
     pub(crate) fn new(shard: ShardId, state: &'a ReadState, at: CommitTs, clock: &'a dyn Clock) -> Look<'a> {
-        Look { shard, state, at, clock, intents: IntentSet::NONE, on_miss: OnMiss::Wait, miss: OnceLock::new() }
+        Look {
+            shard,
+            state,
+            at,
+            clock,
+            view: None,
+            intents: IntentSet::NONE,
+            on_miss: OnMiss::Wait,
+            miss: OnceLock::new(),
+        }
     }
 
     #[inline(always)]
@@ -68,7 +80,12 @@ impl<'a> Look<'a> {
         if !self.intents.is_empty() && self.intents.holds_read(keyspace, key, self.at, self.clock) {
             return Err(INTENT_CONFLICT);
         }
-        Ok(live(look_up().inspect_err(|error| self.record_miss(error))?, || self.clock.now()))
+        Ok(live(look_up().inspect_err(|error| self.record_miss(error))?, || self.now()))
+    }
+
+    pub(crate) fn now(&self) -> Now {
+        let now = self.clock.now();
+        self.view.map_or(now, |view| view.time_at(self.at, now))
     }
 
     #[cold]
@@ -93,6 +110,6 @@ impl View for Look<'_> {
     }
 
     fn now_ms(&self) -> u64 {
-        self.clock.wall_ms()
+        self.now().unix_ms
     }
 }

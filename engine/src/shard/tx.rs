@@ -27,6 +27,7 @@ use corering_lsm::read_state::ReadState;
 use corering_lsm::{KeyCount, KeyCounter, Lookup, Scratch};
 use corering_runtime::{Clock, OnMiss};
 use corering_txn::TxNumber;
+use corering_txn::expiry_delay::ExpiryDelay;
 use corering_txn::key_locks::KeyLocks;
 use corering_txn::lock::sessions::Sessions;
 use corering_txn::timestamps::Timestamps;
@@ -49,9 +50,11 @@ pub struct Tx<'a> {
     pub(super) shards: &'a [TxShard<'a>],
     pub(super) context: TxContext<'a>,
     /// The time for expiry checks, read on first use.
-    now: OnceCell<Now>,
+    pub(super) now: OnceCell<Now>,
+    /// False if its writes are always discarded.
+    pub(super) may_commit: bool,
     /// See [`Tx::issued_at`]; otherwise `u64::MAX`.
-    issued_ms: u64,
+    pub(super) issued_ms: u64,
     /// Some of the writes set the owner of a key.
     changes_owners: bool,
     /// One write set for each shard.
@@ -100,6 +103,7 @@ pub struct TxShard<'a> {
     pub recent: &'a RefCell<CollectionCache>,
     pub(super) services: &'a ServiceState,
     pub(super) intents: &'a Intents,
+    pub(super) expiry_delay: &'a ExpiryDelay,
     /// Its key counts, if they are known.
     pub tally: Option<&'a KeyCounter>,
 }
@@ -218,6 +222,7 @@ impl<'a> Tx<'a> {
             shards,
             context,
             now: OnceCell::new(),
+            may_commit: context.root.is_some(),
             issued_ms: u64::MAX,
             changes_owners: false,
             writes,
@@ -235,6 +240,10 @@ impl<'a> Tx<'a> {
             is_transaction: false,
             phase: None,
         }
+    }
+
+    pub(crate) fn uncommitted(shards: &'a [TxShard<'a>], context: TxContext<'a>) -> Tx<'a> {
+        Tx { may_commit: false, ..Tx::new(shards, context) }
     }
 
     /// Returns the latest value, including this operation's own writes. The value may not be
@@ -286,7 +295,7 @@ impl<'a> Tx<'a> {
         }
         self.check_read_intents(keyspace, key)?;
         Ok(match look_up(&self.shards[at])? {
-            Lookup::Found(value) if !self.now().is_past(value.expiry, value.version) => Some(value),
+            Lookup::Found(value) if self.is_alive(&self.shards[at], keyspace, &value) => Some(value),
             Lookup::Found(_) | Lookup::Deleted { .. } | Lookup::Missing => None,
         })
     }
@@ -352,6 +361,9 @@ impl<'a> Tx<'a> {
         };
         let mut stored = MergedScan::new(parts.collect(), range, *self.now())?.skipping_gaps(skips_damage);
         while let Some((key, value)) = stored.next()? {
+            if keyspace < Keyspace::FIRST_INTERNAL {
+                self.depend_on_expiry(Some(key), value.expiry);
+            }
             let mut replaced = false;
             while let Some((own_key, own_value)) = own.next_if(|(own_key, _)| comes_first(own_key, key)) {
                 replaced |= own_key == key;
@@ -487,34 +499,6 @@ impl<'a> Tx<'a> {
         Generation { after: self.context.timestamps.last(), nth: self.written }
     }
 
-    #[inline]
-    pub(crate) fn now(&self) -> &Now {
-        self.now.get_or_init(|| self.context.clock.now())
-    }
-
-    /// The time of this operation's expiry checks, in wall-clock milliseconds since 1970.
-    #[inline]
-    pub fn now_ms(&self) -> u64 {
-        self.now().unix_ms
-    }
-
-    /// Runs `f` as a step that was issued at `unix_ms`: the operation's own writes do not expire
-    /// after that time. Stored keys do, because others may have found them absent.
-    #[doc(hidden)]
-    pub fn issued_at<T>(&mut self, unix_ms: u64, f: impl FnOnce(&mut Tx<'a>) -> T) -> T {
-        let before = std::mem::replace(&mut self.issued_ms, unix_ms);
-        let result = f(self);
-        self.issued_ms = before;
-        result
-    }
-
-    /// The time by which the operation's own writes expire.
-    #[doc(hidden)]
-    #[inline]
-    pub fn issued_ms(&self) -> u64 {
-        self.now_ms().min(self.issued_ms)
-    }
-
     /// Calls `f` for each key that this operation has first written since `seen`, and advances
     /// `seen`. Pass an empty `seen` for a new operation.
     pub fn each_written(&self, seen: &mut Vec<usize>, mut f: impl FnMut(Keyspace, &[u8])) {
@@ -639,17 +623,6 @@ impl<'a> Tx<'a> {
         Ok(part.state.version(keyspace, key, part.read_ts)?.unwrap_or(CommitTs::ZERO))
     }
 
-    /// Whether the key's stored value was live at `unix_ms`, and has expired.
-    #[doc(hidden)]
-    pub fn has_expired_since(&self, keyspace: Keyspace, key: &[u8], unix_ms: u64) -> Result<bool> {
-        let (part, scratch) = (self.shard_for(key)?, Scratch::default());
-        let Lookup::Found(value) = part.state.get_stored_in(keyspace, key, part.read_ts, &scratch)? else {
-            return Ok(false);
-        };
-        let then = Now { unix_ms, ..*self.now() };
-        Ok(self.now().is_past(value.expiry, value.version) && !then.is_past(value.expiry, value.version))
-    }
-
     /// Marks the operation as refused. Its reply waits only until the last changes of these keys
     /// are visible.
     pub(crate) fn set_conflicting_keys<'k>(&mut self, keys: impl Iterator<Item = (Keyspace, &'k [u8])>) {
@@ -657,7 +630,8 @@ impl<'a> Tx<'a> {
         for (keyspace, key) in keys {
             // A key on a shard that the operation does not hold did not cause the conflict.
             let Ok(part) = self.shard_for(key) else { continue };
-            let upto = wait_for.entry(part.shard).or_default();
+            // Its expiry may be the change.
+            let upto = wait_for.entry(part.shard).or_insert_with(|| part.expiry_delay.last_commit());
             *upto = (*upto).max(part.state.changed_in_memory(keyspace, key));
         }
         self.wait_for = Some(wait_for);

@@ -11,10 +11,12 @@ use arc_swap::{ArcSwap, Guard};
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Poisoned};
 use corering_base::ids::{CommitTs, ShardId};
+use corering_base::now::Now;
 use corering_lsm::KeyOrder;
 use corering_lsm::deleted_ranges::DeletedRanges;
 use corering_lsm::read_state::ReadState;
 use corering_runtime::BACKGROUND_WEIGHT;
+use corering_txn::expiry_delay::ExpiryDelay;
 use corering_txn::timestamps::InFlight;
 
 use super::gate::Gate;
@@ -27,6 +29,7 @@ pub struct ShardView {
     state: ArcSwap<ReadState>,
     visible: Watermark<Gate>,
     pub in_flight: InFlight,
+    pub(crate) expiry_delay: ExpiryDelay,
     /// A change listener is notified of changes before their writers are acknowledged.
     pub has_listener: AtomicBool,
     /// The shard's changes go to watches.
@@ -49,6 +52,7 @@ impl ShardView {
             state: ArcSwap::new(state),
             visible: Watermark::new(visible),
             in_flight: InFlight::default(),
+            expiry_delay: ExpiryDelay::default(),
             has_listener: AtomicBool::new(false),
             is_watched: AtomicBool::new(false),
             poisoned: OnceLock::new(),
@@ -86,6 +90,12 @@ impl ShardView {
         // A stopped shard keeps commits that never became visible. Readers must not see them.
         let at = if self.poisoned.get().is_some() { at.min(self.visible()) } else { at };
         (state, at)
+    }
+
+    /// The time by which values expire for a reader at `at`; see [`ExpiryDelay::time_at`].
+    #[inline]
+    pub(crate) fn time_at(&self, at: CommitTs, now: Now) -> Now {
+        Now { unix_ms: self.expiry_delay.time_at(at, now.unix_ms), ..now }
     }
 
     /// Whether the memtables can be read in key order.

@@ -166,7 +166,10 @@ impl Feed {
             && !self.hub.previous.is_empty()
         {
             let (state, _) = view.latest();
-            part.previous = self.hub.previous.read(&part.changes, &Look::new(view.id, &state, at, clock));
+            part.previous = self
+                .hub
+                .previous
+                .read(&part.changes, &Look { view: Some(view), ..Look::new(view.id, &state, at, clock) });
         }
     }
 

@@ -39,7 +39,7 @@ impl Previous {
         let stored = match (before.state.get(change.keyspace, &change.key, before.at)?, &change.what) {
             // The deletion that reports an expiry carries the expired value.
             (Lookup::Found(stored), What::Deleted) => Some(stored),
-            (found, _) => live(found, || before.clock.now()),
+            (found, _) => live(found, || before.now()),
         };
         let Some(stored) = stored else { return Ok(Previous::Absent) };
         Ok(Previous::Value(Arc::new(match stored.kind {

@@ -14,6 +14,7 @@ mod encryption;
 mod engine;
 mod eviction;
 mod expiry;
+mod expiry_delay;
 mod faults;
 mod follower_reads;
 mod growth;

@@ -4,6 +4,7 @@
 #![deny(unsafe_code)]
 
 pub mod expected;
+pub mod expiry_delay;
 pub mod in_doubt;
 pub mod key_locks;
 pub mod lock;

@@ -13,6 +13,7 @@ use corering_base::ids::{CommitTs, ShardId};
 use corering_base::now::Now;
 use corering_runtime::Clock;
 
+use super::expiry_delay::ExpiryDelay;
 use super::timestamps::Timestamps;
 
 /// The commit up to which a snapshot sees each shard.
@@ -22,6 +23,24 @@ enum ReadTimestamps {
     Global(CommitTs),
     /// The watermark of each shard at one instant.
     PerShard(Arc<[CommitTs]>),
+}
+
+impl ReadTimestamps {
+    #[inline]
+    fn at(&self, shard: ShardId) -> CommitTs {
+        match self {
+            ReadTimestamps::Global(at) => *at,
+            ReadTimestamps::PerShard(read_ts) => read_ts[shard.index()],
+        }
+    }
+
+    fn delays<'a>(&self, delays: impl IntoIterator<Item = &'a ExpiryDelay>, now_ms: u64) -> Vec<(ShardId, u64)> {
+        let times = delays
+            .into_iter()
+            .zip((0..).map(ShardId))
+            .map(|(delay, shard)| (shard, delay.time_at(self.at(shard), now_ms)));
+        times.filter(|(_, unix_ms)| *unix_ms < now_ms).collect()
+    }
 }
 
 #[derive(Default)]
@@ -52,6 +71,7 @@ pub struct RegisteredSnapshot {
     id: u64,
     /// The time at which the snapshot evaluates expiry.
     now: Now,
+    delays: Vec<(ShardId, u64)>,
     registry: Arc<Snapshots>,
 }
 
@@ -60,47 +80,61 @@ impl Snapshots {
         Snapshots { timestamps, open: Mutex::new(OpenSnapshots::default()) }
     }
 
-    /// Registers a snapshot of all commits so far.
-    pub fn register(self: &Arc<Self>, clock: &dyn Clock) -> RegisteredSnapshot {
+    /// Registers a snapshot of all commits so far. `delays` are those of the shards, in order.
+    pub fn register<'a>(
+        self: &Arc<Self>,
+        clock: &dyn Clock,
+        delays: impl IntoIterator<Item = &'a ExpiryDelay>,
+    ) -> RegisteredSnapshot {
         let mut open = self.open.lock();
         // Read under the lock: a later listing includes this snapshot, and an earlier one preserved
         // everything up to this timestamp and time.
-        let at = self.timestamps.last();
-        self.insert(&mut open, ReadTimestamps::Global(at), clock.now())
+        let (read_ts, now) = (ReadTimestamps::Global(self.timestamps.last()), clock.now());
+        let delays = read_ts.delays(delays, now.unix_ms);
+        self.insert(&mut open, read_ts, now, delays)
     }
 
     /// Registers a snapshot of the currently visible data. `read_ts` returns the watermarks of all
     /// shards at one instant, if it can.
-    pub fn register_visible(
+    pub fn register_visible<'a>(
         self: &Arc<Self>,
         clock: &dyn Clock,
+        delays: impl IntoIterator<Item = &'a ExpiryDelay>,
         read_ts: impl FnOnce() -> Option<Arc<[CommitTs]>>,
     ) -> Option<RegisteredSnapshot> {
         let mut open = self.open.lock();
         // Read under the lock, for the same reason.
-        let read_ts = read_ts()?;
-        Some(self.insert(&mut open, ReadTimestamps::PerShard(read_ts), clock.now()))
+        let (read_ts, now) = (ReadTimestamps::PerShard(read_ts()?), clock.now());
+        let delays = read_ts.delays(delays, now.unix_ms);
+        Some(self.insert(&mut open, read_ts, now, delays))
     }
 
     /// Registers another snapshot at the same timestamps as `existing`.
     pub fn register_at(self: &Arc<Self>, existing: &RegisteredSnapshot) -> RegisteredSnapshot {
-        self.insert(&mut self.open.lock(), existing.read_ts.clone(), existing.now)
+        self.insert(&mut self.open.lock(), existing.read_ts.clone(), existing.now, existing.delays.clone())
     }
 
-    fn insert(self: &Arc<Self>, open: &mut OpenSnapshots, read_ts: ReadTimestamps, now: Now) -> RegisteredSnapshot {
+    fn insert(
+        self: &Arc<Self>,
+        open: &mut OpenSnapshots,
+        read_ts: ReadTimestamps,
+        now: Now,
+        delays: Vec<(ShardId, u64)>,
+    ) -> RegisteredSnapshot {
+        let earliest_ms = delays.iter().fold(now.unix_ms, |earliest, (_, ms)| earliest.min(*ms));
         let id = open.next;
         match &read_ts {
             ReadTimestamps::Global(at) => {
-                let same = open.global.entry(*at).or_insert(SameCommit { snapshots: 0, earliest_ms: now.unix_ms });
+                let same = open.global.entry(*at).or_insert(SameCommit { snapshots: 0, earliest_ms });
                 same.snapshots += 1;
-                same.earliest_ms = same.earliest_ms.min(now.unix_ms);
+                same.earliest_ms = same.earliest_ms.min(earliest_ms);
             }
             ReadTimestamps::PerShard(each) => {
                 open.next += 1;
-                open.per_shard.insert(id, (Arc::clone(each), now.unix_ms));
+                open.per_shard.insert(id, (Arc::clone(each), earliest_ms));
             }
         }
-        RegisteredSnapshot { read_ts, id, now, registry: Arc::clone(self) }
+        RegisteredSnapshot { read_ts, id, now, delays, registry: Arc::clone(self) }
     }
 
     /// Returns the timestamps of the open snapshots on a shard, in ascending order. A snapshot
@@ -138,10 +172,19 @@ impl RegisteredSnapshot {
 
     /// The commit up to which the snapshot sees `shard`.
     pub fn at(&self, shard: ShardId) -> CommitTs {
-        match &self.read_ts {
-            ReadTimestamps::Global(at) => *at,
-            ReadTimestamps::PerShard(read_ts) => read_ts[shard.index()],
-        }
+        self.read_ts.at(shard)
+    }
+
+    /// The shards on which it evaluates expiry at an earlier time, with that time.
+    #[inline]
+    pub fn delays(&self) -> &[(ShardId, u64)] {
+        &self.delays
+    }
+
+    /// The time at which it evaluates expiry on `shard`.
+    pub fn now_in(&self, shard: ShardId) -> Now {
+        let delay = self.delays.iter().find(|(delayed, _)| *delayed == shard);
+        delay.map_or(self.now, |(_, unix_ms)| Now { unix_ms: *unix_ms, ..self.now })
     }
 
     /// The newest commit that it may see.

@@ -178,7 +178,10 @@ impl SimClient {
                 self.world.watches.borrow_mut().on_invoke(content.number(), keyspace, name);
             }
         }
-        self.world.model.borrow_mut().on_invoke(shards.into_iter().collect(), durable_on_ack, changes)
+        let mut model = self.world.model.borrow_mut();
+        let id = model.on_invoke(shards.into_iter().collect(), durable_on_ack, changes);
+        model.in_flight_ms.insert(id, self.now_ms()..=u64::MAX);
+        id
     }
 
     /// Waits for a result. Sometimes helps to flush first, as a blocking caller would.
@@ -208,8 +211,18 @@ impl SimClient {
         }
     }
 
+    fn end_flight(&self, id: WriteId) {
+        self.world
+            .model
+            .borrow_mut()
+            .in_flight_ms
+            .entry(id)
+            .and_modify(|times| *times = *times.start()..=self.now_ms());
+    }
+
     fn ack_write(&self, id: WriteId, commit: Option<CommitTs>) -> Result<(), String> {
         let (durable_on_ack, changes) = self.world.model.borrow().changes_of(id);
+        self.end_flight(id);
         self.world.model.borrow_mut().on_ack(id, commit)?;
         let Some(commit) = commit else { return Ok(()) };
         changes.into_iter().try_for_each(|(key, state)| {
@@ -222,6 +235,7 @@ impl SimClient {
     /// Records that the write was rejected and had no effect.
     fn reject_write(&self, id: WriteId) -> Result<(), String> {
         let (_, changes) = self.world.model.borrow().changes_of(id);
+        self.end_flight(id);
         self.world.model.borrow_mut().on_reject(id)?;
         let numbers = changes.into_iter().filter_map(|(_, state)| state.map(|content| content.number()));
         numbers.into_iter().try_for_each(|number| self.world.watches.borrow_mut().on_reject(number))

@@ -12,6 +12,7 @@
 //! that list that are still possible.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use corering_engine::{CommitTs, Expiry, Keyspace, Value};
@@ -128,6 +129,8 @@ pub struct Model {
     guaranteed: BTreeMap<u16, Vec<usize>>,
     /// Those shards, after the epoch has ended. The tails of their logs may be gone.
     lost_tails: BTreeSet<u16>,
+    /// The wall-clock times during which each write was in flight.
+    pub in_flight_ms: BTreeMap<WriteId, RangeInclusive<u64>>,
 }
 
 fn visible_content(state: &KeyState, now_ms: u64) -> Option<&Content> {
@@ -145,6 +148,7 @@ impl Model {
             events: 0,
             guaranteed: BTreeMap::new(),
             lost_tails: BTreeSet::new(),
+            in_flight_ms: BTreeMap::new(),
         }
     }
 
@@ -325,9 +329,17 @@ impl Model {
         format!("key {}/{}", keyspace.0, String::from_utf8_lossy(name))
     }
 
+    /// The time just before the expiry of `value`, if a write may have delayed that until `now_ms`.
+    fn delayed_time(&self, value: &Value, now_ms: u64) -> Option<u64> {
+        let alive_ms = value.expiry.unix_ms().filter(|ms| (*ms..ms.saturating_add(1_000)).contains(&now_ms))? - 1;
+        let delays = |times: &RangeInclusive<u64>| times.contains(&alive_ms) && times.contains(&now_ms);
+        self.in_flight_ms.values().any(delays).then_some(alive_ms)
+    }
+
     /// The positions at or after `floor` that match the value found.
     fn matching_positions(&self, key: usize, floor: usize, found: Option<&Value>, now_ms: u64) -> Vec<usize> {
         let history = &self.keys[key];
+        let now_ms = found.and_then(|value| self.delayed_time(value, now_ms)).unwrap_or(now_ms);
         let is_match = |position: &usize| match (visible_content(history.state(*position), now_ms), found) {
             (None, None) => true,
             (Some(content), Some(value)) => {
@@ -512,6 +524,7 @@ impl Model {
     /// Checks all keys after recovery. Their values become the new base, which no crash may roll
     /// back.
     pub fn check_recovered(&mut self, found: Vec<Option<Value>>, now_ms: u64) -> Result<(), String> {
+        self.in_flight_ms.clear();
         let (mut kept, mut lost) = (BTreeMap::new(), BTreeMap::new());
         for (key, value) in found.iter().enumerate() {
             let positions = self.matching_positions(key, self.keys[key].floor, value.as_ref(), now_ms);

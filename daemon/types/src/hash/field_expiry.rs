@@ -199,12 +199,12 @@ fn reply_expiries<'a>(request: Request<'a>, convert: impl Fn(u64) -> u64 + Send 
 
 fn httl<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let now = ctx.wall_ms();
-    reply_expiries(request, move |at_ms| at_ms.saturating_sub(now).div_ceil(1000))
+    reply_expiries(request, move |at_ms| at_ms.saturating_sub(now).max(1).div_ceil(1000))
 }
 
 fn hpttl<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let now = ctx.wall_ms();
-    reply_expiries(request, move |at_ms| at_ms.saturating_sub(now))
+    reply_expiries(request, move |at_ms| at_ms.saturating_sub(now).max(1))
 }
 
 fn hexpiretime<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {

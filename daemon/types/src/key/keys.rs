@@ -257,7 +257,8 @@ fn ttl<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
 
 fn pttl<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let now = ctx.wall_ms();
-    reply_expiry(ctx, request, move |ms| ms.saturating_sub(now) as i64)
+    // An expiry may be delayed, and to RESTORE a zero would mean none.
+    reply_expiry(ctx, request, move |ms| ms.saturating_sub(now).max(1) as i64)
 }
 
 fn expiretime<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {

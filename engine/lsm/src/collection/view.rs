@@ -29,6 +29,10 @@ pub trait View {
     fn issued_ms(&self) -> u64 {
         self.now_ms()
     }
+
+    /// Declares that a part of the key's value, which was found alive, expires at this time.
+    #[doc(hidden)]
+    fn depend_on_expiry(&self, _key: &[u8], _unix_ms: u64) {}
 }
 
 /// The pages of one key's collection.

@@ -124,7 +124,7 @@ impl TableLoad {
         let (shared, version) = (&self.client.shared, self.version);
         let runs = prepared.iter().map(|part| part.run.clone()).collect();
         // Until the watermarks advance, compactions must keep the versions that the load replaces.
-        let _replaced = shared.snapshots.register(&*shared.clock);
+        let _replaced = shared.snapshots.register(&*shared.clock, []);
         let installed = async {
             self.keep_files().await?;
             let root = Arc::clone(&shared.root);
@@ -155,7 +155,7 @@ impl TableLoad {
             reservation.draw();
         }
         // Until the watermarks advance, compactions must keep the versions that the load replaces.
-        let _replaced = shared.snapshots.register(&*shared.clock);
+        let _replaced = shared.snapshots.register(&*shared.clock, []);
         // Detect a clock set-back before the commit, because expiries may be based on the new time.
         shared.clock.now();
         shared.hub.announce_load(LoadedRuns::new(version, prepared.iter().map(|part| part.run.clone()).collect()));

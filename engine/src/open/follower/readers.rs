@@ -65,7 +65,7 @@ impl FollowerDb {
     /// Retains the current state. No proposal may be queued.
     pub fn snapshot(&self) -> RegisteredSnapshot {
         let read_ts = || Some(vec![self.through; self.shards()].into());
-        self.readers.snapshots.register_visible(&*self.clock, read_ts).expect("the timestamps were supplied")
+        self.readers.snapshots.register_visible(&*self.clock, [], read_ts).expect("the timestamps were supplied")
     }
 
     pub fn advance_watermark(&self, at: CommitTs) {

@@ -1,13 +1,16 @@
 //! The leader's side of reads at followers: it gives read indexes, and announces its commits.
 //!
 //! Guards: a read index is taken under the lease, or after a quorum has confirmed the leadership
-//! (law 13). A commit is announced only once it is visible here (law 11). No shard is locked.
+//! (law 13). A commit is announced only once it is visible here (law 11). Shards are
+//! involved only while an expiry is delayed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use corering_base::canary::{Canary, planted};
 use corering_base::ids::CommitTs;
+use corering_base::now::Now;
+use corering_base::pending::Pending;
 use corering_raft::LogId;
 use corering_runtime::Clock;
 use corering_runtime::peers::{NodeId, PeerTransport};
@@ -104,8 +107,22 @@ impl ReadIndexServer {
         });
     }
 
-    fn reply(&self, client: &Client, to: NodeId, request: ReadIndexRequest) {
+    fn reply(self: &Arc<Self>, client: &Client, to: NodeId, request: ReadIndexRequest) {
         let now = client.clock().now();
+        let fences = client.fence_expiry_delays(now);
+        if fences.is_empty() {
+            return self.send_index(client, to, request, now);
+        }
+        // A follower has one time for all shards, so the index must include the commit that delays an expiry.
+        let (server, leader) = (Arc::clone(self), client.clone());
+        Pending::all(fences).on_ready(move |visible| {
+            if visible.is_ok() {
+                server.send_index(&leader, to, request, now);
+            }
+        });
+    }
+
+    fn send_index(&self, client: &Client, to: NodeId, request: ReadIndexRequest, now: Now) {
         let commit = client.shards().iter().map(|shard| shard.view.visible()).max().unwrap_or_default();
         // No proposal has reported these set-backs yet.
         let set_backs = now.set_backs.iter().filter(|back| back.up_to >= commit);

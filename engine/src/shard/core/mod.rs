@@ -326,6 +326,7 @@ impl ShardCore {
             recent,
             services: &self.view.services,
             intents: &self.view.intents,
+            expiry_delay: &self.view.expiry_delay,
             tally: tally.as_deref(),
         }
     }
@@ -466,6 +467,7 @@ impl ShardCore {
     fn run(&mut self, program: Box<dyn Program>, level: Durability) {
         let (reply, writes) = self.evaluate(|tx| program.run(tx));
         if writes.is_empty() {
+            self.view.expiry_delay.end(None);
             // It may have read writes that are not durable yet, so its reply follows theirs.
             self.enqueue_waiter(LogWait::Nothing, None, reply);
         } else {
@@ -496,6 +498,7 @@ impl ShardCore {
         }
         let (result, writes) = self.evaluate(f);
         if result.is_err() || writes.is_empty() {
+            self.view.expiry_delay.end(None);
             if self.waiters.is_empty() {
                 return Some(result.map(|result| (result, CommitTs::ZERO)));
             }
@@ -629,8 +632,14 @@ impl ShardCore {
         let written = self.write_routed(writes.routed_ops(), level);
         // The write may have been refused before it consumed the mark.
         self.tag(0);
-        if let Ok((commit, _)) = written {
-            self.commit_recent(writes.cache_ticket, commit);
+        match written {
+            Ok((commit, _)) => {
+                self.view.expiry_delay.end(Some(commit));
+                self.commit_recent(writes.cache_ticket, commit);
+            }
+            // The stalled writes are retried as they are.
+            Err(WriteRefusal::Retry(_)) if self.view.expiry_delay.has_dependency() => {}
+            Err(_) => self.view.expiry_delay.end(None),
         }
         written
     }

@@ -253,9 +253,10 @@ impl TableManager {
     /// What has expired by this time has expired for every reader, and was reported to watches.
     pub fn expiry_horizon(&self) -> Now {
         let ServingContext { view, snapshots, clock, .. } = self.serving();
+        let now = view.as_ref().map_or_else(|| clock.now(), |view| view.time_at(view.visible(), clock.now()));
         let is_watched = view.is_some_and(|view| view.is_watched.load(Ordering::Relaxed));
         let delay_ms = if is_watched && !planted(Canary::DropUnreportedExpiry) { WATCHED_EXPIRY_KEPT_MS } else { 0 };
-        snapshots.expiry_horizon(clock.now().earlier_by(delay_ms))
+        snapshots.expiry_horizon(now.earlier_by(delay_ms))
     }
 
     fn serving(&self) -> ServingContext {

@@ -121,6 +121,21 @@ fn keys_expire_by_the_leaders_clock_also_at_a_follower_that_is_cut_off() {
 }
 
 #[test]
+fn a_fresh_read_waits_for_a_renewal_that_began_before_the_expiry() {
+    for_each_cluster(|cluster| {
+        cluster.at_leader(async |client| {
+            let expiry = Expiry::at_ms(client.clock().wall_ms() + 300);
+            client.put(KS, b"brief", b"", WriteOptions { expiry, ..WriteOptions::default() }).await
+        });
+        cluster.run_for(150 * MS);
+        (0..LEARNER.0).for_each(|id| cluster.node(NodeId(id)).sim.hang_disk(250 * MS));
+        let _renewal = cluster.at_leader(async |client| Ok(client.expire(KS, b"brief", WriteOptions::default())));
+        cluster.run_for(170 * MS);
+        assert!(cluster.admit(LEARNER, FRESH).unwrap().client().get(KS, b"brief").unwrap().is_some());
+    });
+}
+
+#[test]
 fn a_follower_refuses_writes_and_its_reader_outlives_a_promotion() {
     for_each_cluster(|cluster| {
         cluster.increment(20);
