@@ -319,8 +319,8 @@ impl Client {
     /// Blocks until older commits in flight are visible, for at most one log flush of each shard.
     /// On a shard thread, use [`Client::snapshot_async`].
     pub fn snapshot(&self) -> Result<Snapshot> {
-        let (snapshot, waits) = self.begin_snapshot()?;
-        for wait in waits {
+        let (snapshot, mut waits) = self.begin_snapshot()?;
+        while let Some(wait) = waits.pop() {
             wait.wait()?;
         }
         Ok(snapshot)
@@ -403,8 +403,10 @@ impl Client {
         });
         self.check_open()?;
         let at = snapshot.version();
-        let unsettled = self.shared.shards.iter().filter(|handle| !handle.view.is_settled(at));
-        let waits = unsettled.map(fence).collect();
+        let mut waits = Vec::new();
+        for handle in self.shared.shards.iter().filter(|handle| !handle.view.is_settled(at)) {
+            waits.push(fence(handle));
+        }
         Ok((snapshot, waits))
     }
 
@@ -505,6 +507,9 @@ impl Client {
     }
 
     pub(super) fn ensure_sorted(&self) -> Result<()> {
+        if self.shared.shards.iter().all(|handle| handle.view.is_ordered()) {
+            return Ok(());
+        }
         for wait in self.request_sorting() {
             wait.wait()?;
         }
