@@ -296,3 +296,13 @@ fn waiting_consumers_are_served_in_order() {
         assert!(reply.starts_with(&format!("[[s [[{id}-0 ")), "{id}: {reply}");
     }
 }
+
+#[test]
+fn an_xadd_whose_trim_fails_adds_nothing() {
+    let server = Server::standalone(&["--durability", "none"]);
+    let (mut client, key, value) = (server.client(), "k".repeat(60_000), "v".repeat(8_000));
+    // The key of each deleted page contains the stream's key.
+    (0..2_300).for_each(|_| assert!(!client.call(&["XADD", &key, "*", "f", &value]).is_error()));
+    assert!(client.call(&["XADD", &key, "MAXLEN", "1", "*", "f", "v"]).is_error());
+    assert_eq!(client.call(&["XLEN", &key]).as_integer(), Some(2_300));
+}

@@ -205,7 +205,8 @@ fn xadd<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         {
             return Ok(Response::Bulk(id.to_string().into_bytes()));
         }
-        let id = cell.edit(STREAM, "xadd", |stream| {
+        // One edit, so that a failed trim adds nothing.
+        let (id, trimmed) = cell.edit(STREAM, "xadd", |stream| {
             let state = StreamState::load(&stream.tree(METADATA))?;
             let id = new_id(requested, state.last_id, now_ms)?;
             stream.put(ENTRIES, &id.to_bytes(), &encode_fields(request.skip(at + 1).iter()))?;
@@ -216,10 +217,10 @@ fn xadd<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
             if let Some(message) = message {
                 message.remember(stream, id, now_ms)?;
             }
-            Ok(id)
+            Ok((id, trim.map_or(Ok(0), |trim| trim.remove(stream))?))
         })?;
-        if let Some(trim) = trim {
-            trim.run(cell)?;
+        if trimmed > 0 {
+            cell.notify_collection(STREAM, "xtrim");
         }
         Ok(Response::Bulk(id.to_string().into_bytes()))
     })

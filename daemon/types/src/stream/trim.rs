@@ -144,7 +144,7 @@ impl Trim {
         Ok(removed as i64)
     }
 
-    fn remove(self, stream: &mut Edit<'_>) -> Result<u64, Error> {
+    pub fn remove(self, stream: &mut Edit<'_>) -> Result<u64, Error> {
         let entries = stream.tree(ENTRIES);
         let excess = match self.strategy {
             TrimStrategy::MaxLen(len) => entries.len().saturating_sub(len),
