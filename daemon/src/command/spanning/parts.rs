@@ -322,7 +322,9 @@ impl Division<'_> {
 
     async fn run_on_copies(&mut self, entry: &CommandEntry, request: Request<'_>) -> Outcome {
         let mut is_written = BTreeMap::<&[u8], bool>::new();
+        let mut replaced = Vec::new();
         for keys in entry.command.keys {
+            replaced.extend(keys.positions(request).filter(|_| keys.access.has(Access::OW)).map(|at| request.arg(at)));
             let writes = entry.command.flags.has(Flags::WRITE) && !keys.access.has(Access::RO);
             keys.positions(request).for_each(|at| *is_written.entry(request.arg(at)).or_default() |= writes);
         }
@@ -347,7 +349,9 @@ impl Division<'_> {
             let copy =
                 to_copy(payload, run_here(&values, &mut scratch, command(&[b"pexpiretime", key]).request()).await?)?;
             let events = events.remove(key).unwrap_or_default();
-            if copy != original || !events.is_empty() {
+            // An empty result deletes even a missing destination, which refuses its cache refills.
+            let is_emptied = copy.is_none() && replaced.contains(&key) && !matches!(response, Response::Failed(_));
+            if copy != original || !events.is_empty() || is_emptied {
                 self.write_back(key, &copy, events).await?;
             }
         }
