@@ -38,6 +38,7 @@ pub mod status;
 #[doc(hidden)]
 pub mod tls;
 mod transient_sessions;
+mod ttl;
 
 pub use client::{
     Batch, Call, Canceller, ConnectOptions, Connection, Cursor, InterruptCheck, Load, LoadMonitor, Snapshot,
@@ -46,3 +47,4 @@ pub use client::{
 pub(crate) use corering_engine as engine;
 pub use error::{Error, Result};
 pub use protocol::{CursorOptions, PageRequest, Position, Write};
+pub use ttl::expiry_after;

@@ -25,6 +25,9 @@ pub const UNSYNCED_NOTICE: u64 = u64::MAX - 2;
 pub const ARCHIVE_NOTICE: u64 = u64::MAX - 3;
 /// Follows the [`Hello`] of a process that has opened a shared directory with `skip_damaged_blocks`.
 pub const SKIPS_DAMAGE: u8 = 1;
+/// The id of the reply to [`Hello`] from a server that resolves relative expiries. Earlier releases send
+/// 1, and ignore that id.
+pub const RESOLVES_TTLS: u64 = 2;
 /// A wait without a limit.
 pub const FOREVER: u64 = u64::MAX;
 /// A page of a cursor, watch or load ends once it has this size.

@@ -409,11 +409,11 @@ pub(crate) fn expiry(expires_at_ms: u64, ttl_ms: u64, db: &Db) -> Result<Expiry,
         (0, 0) => Ok(Expiry::NEVER),
         (at, 0) => Ok(Expiry::at_ms(at)),
         (0, ttl) => {
-            let now_ms = match db.client() {
-                Local(client) => client.clock().wall_ms(),
-                Remote(remote) => remote.wall_ms(),
-            };
-            Ok(Expiry::at_ms(now_ms.saturating_add(span::checked("ttl_ms", ttl)?)))
+            let ttl_ms = span::checked("ttl_ms", ttl)?;
+            Ok(match db.client() {
+                Local(client) => Expiry::at_ms(client.clock().wall_ms().saturating_add(ttl_ms)),
+                Remote(_) => corering_connect::expiry_after(ttl_ms),
+            })
         }
         _ => Err(Failure::argument("both expires_at_ms and ttl_ms are set")),
     }

@@ -9,8 +9,8 @@ use super::link::Link;
 use super::random;
 use super::unsynced::Unsynced;
 use crate::engine::wire::Wire;
-use crate::protocol::{Effect, FOREVER, Header, Request};
-use crate::{Error, Result};
+use crate::protocol::{Effect, FOREVER, Header, Request, write_frame};
+use crate::{Error, Result, ttl};
 
 pub type Callback = Box<dyn FnOnce(Result<Vec<u8>>) + Send>;
 
@@ -24,6 +24,8 @@ pub struct Entry {
     pub names_keyspace: bool,
     pub is_pipelined: bool,
     pub started: Instant,
+    /// See [`ttl::start_of`].
+    pub ttl_start_ms: Option<u64>,
     /// The end of the wait that the call asks for. `None`: no limit.
     pub wait_until: Option<Instant>,
     pub deadline: Option<Instant>,
@@ -45,7 +47,7 @@ impl Entry {
             && self.deadline.is_none_or(|deadline| now + waited < deadline)
     }
 
-    pub fn send(&mut self, id: u64, link: &mut Link, now: Instant) {
+    pub fn send(&mut self, id: u64, link: &mut Link, now: Instant, server_ms: impl FnOnce() -> u64) {
         let ms = |time: Duration| time.as_micros().div_ceil(1000) as u64;
         let header = Header {
             id,
@@ -55,7 +57,19 @@ impl Entry {
             is_pipelined: self.is_pipelined,
         };
         self.sent.get_or_insert(now);
-        link.push(header, &self.request);
+        match self.ttl_start_ms {
+            None => link.push(header, &self.request),
+            Some(start_ms) if link.resolves_ttls => write_frame(&mut link.output, |out| {
+                header.encode(out);
+                out.push(ttl::PREFIX);
+                start_ms.encode(out);
+                out.extend_from_slice(&self.request);
+            }),
+            // The server refuses an empty request as malformed.
+            Some(start_ms) => {
+                link.push(header, &ttl::resolve(&self.request, start_ms, server_ms()).unwrap_or_default())
+            }
+        }
     }
 }
 

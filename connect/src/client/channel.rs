@@ -184,7 +184,7 @@ impl Channel {
         state.request_bytes_max = max;
         self.sweep(state, now);
         state.calls.give_up(None, |entry| entry.request.len() > max, || too_large(max));
-        state.calls.open.iter_mut().for_each(|(id, entry)| entry.send(*id, &mut link, now));
+        state.calls.open.iter_mut().for_each(|(id, entry)| entry.send(*id, &mut link, now, || self.wall_ms()));
         link.flush();
         state.link = Ok(link);
     }
@@ -215,6 +215,7 @@ impl Channel {
             return Err(crate::engine::Error::read_only().into());
         }
         let (now, mut bytes) = (Instant::now(), Vec::with_capacity(256));
+        let ttl_start_ms = crate::ttl::start_of(request);
         request.encode(&mut bytes);
         let mut wait_until = now.checked_add(wait);
         let deadline = match DEADLINE.get() {
@@ -251,6 +252,7 @@ impl Channel {
             names_keyspace: matches!(request, Request::Keyspace { .. }),
             is_pipelined,
             started: now,
+            ttl_start_ms,
             wait_until,
             deadline,
             lane,
@@ -258,7 +260,7 @@ impl Channel {
             late_result: self.late_result_of(request),
         };
         if let Ok(link) = &mut state.link {
-            entry.send(id, link, now);
+            entry.send(id, link, now, || self.wall_ms());
         }
         state.next_sweep = deadline.map_or(state.next_sweep, |deadline| deadline.min(state.next_sweep));
         state.calls.open.insert(id, entry);
@@ -513,7 +515,7 @@ impl Channel {
         for id in repeated {
             if let Some(entry) = state.calls.open.get_mut(&id) {
                 entry.sent = None;
-                entry.send(id, link, now);
+                entry.send(id, link, now, || self.wall_ms());
             }
         }
         if link.input.is_empty() {

@@ -420,10 +420,11 @@ impl Dialer {
             hello.encode(out);
             out.extend(skips_damage.then_some(crate::protocol::SKIPS_DAMAGE));
         });
-        let (welcome, wall_ms) = link.exchange(deadline, |input| {
+        let (welcome, wall_ms, id) = link.exchange(deadline, |input| {
             let Some(reply) = ReplyFrame::take(input)? else { return Ok(None) };
-            Ok(Some((Welcome::from_wire(reply.result?).ok_or_else(Error::malformed)?, reply.wall_ms)))
+            Ok(Some((Welcome::from_wire(reply.result?).ok_or_else(Error::malformed)?, reply.wall_ms, reply.id)))
         })?;
+        link.resolves_ttls = id >= crate::protocol::RESOLVES_TTLS;
         Ok(Dialed { link, welcome, wall_ms })
     }
 }

@@ -44,6 +44,8 @@ pub struct Link {
     pub output: Vec<u8>,
     sent: usize,
     pub liveness: Liveness,
+    /// False for a server of an earlier release.
+    pub resolves_ttls: bool,
     pub opened: Instant,
     pub heard: Instant,
     pinged: Instant,
@@ -96,6 +98,7 @@ impl Link {
             output: Vec::new(),
             sent: 0,
             liveness,
+            resolves_ttls: false,
             opened: now,
             heard: now,
             pinged: now,

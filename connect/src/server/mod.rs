@@ -234,7 +234,7 @@ pub fn serve<'a>(
                 durability: session.level(None)?,
                 request_bytes_max: session.host.request_bytes_max().min(FRAME_BYTES_MAX),
             };
-            session.reply(1, Ok(welcome.to_wire()));
+            session.reply(crate::protocol::RESOLVES_TTLS, Ok(welcome.to_wire()));
             if let Some(path) = session.host.archive() {
                 session.reply(ARCHIVE_NOTICE, Ok(path));
             }

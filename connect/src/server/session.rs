@@ -23,7 +23,7 @@ use crate::engine::{self, Client, Durability, Engine, Keyspace};
 use crate::groups::Group;
 use crate::protocol::{FRAME_BYTES_MAX, Header, NO_REPLY, ReplyFrame};
 use crate::status::corering_status::*;
-use crate::{Error, Result};
+use crate::{Error, Result, ttl};
 
 const CALLS_MAX: usize = 1 << 17;
 const OBJECTS_MAX: usize = 1 << 16;
@@ -153,6 +153,13 @@ impl Session {
     /// Runs a call up to its first wait. `None` if the connection must end.
     pub async fn start(self: &Rc<Self>, mut frame: &[u8]) -> Option<()> {
         let header = Header::decode(&mut frame)?;
+        let ttl_start_ms = match frame {
+            [ttl::PREFIX, rest @ ..] => {
+                frame = rest;
+                Some(u64::decode(&mut frame)?)
+            }
+            _ => None,
+        };
         if self.unplaced.get() > 0 {
             Box::pin(self.await_unplaced()).await;
         }
@@ -175,7 +182,11 @@ impl Session {
             self.reply(header.id, Err(busy.into()));
             return Some(());
         }
-        let (session, frame) = (Rc::clone(self), frame.to_vec());
+        let frame = match ttl_start_ms {
+            Some(start_ms) => ttl::resolve(frame, start_ms, self.client.clock().wall_ms())?,
+            None => frame.to_vec(),
+        };
+        let session = Rc::clone(self);
         let mut call = Box::pin(async move {
             let result = session.execute_noting_writes(header, &frame).await;
             session.finish(header.id, result);

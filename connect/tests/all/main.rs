@@ -1,3 +1,4 @@
 mod damage;
 mod proxy;
 mod retries;
+mod ttl;

@@ -31,6 +31,10 @@ pub struct Plan {
     pub fault: Option<(Fault, usize)>,
     /// A planted bug: repeated calls are passed on as new ones.
     pub hides_repeats: bool,
+    /// New connections know only the protocol of 517011c.
+    pub is_released_server: bool,
+    /// Subtracted from the time in each reply.
+    pub clock_error_ms: u64,
     on_reply: Option<(u64, Fault)>,
     delayed: Option<(UnixStream, Vec<u8>)>,
     held: Option<(UnixStream, Vec<u8>)>,
@@ -104,11 +108,13 @@ impl Proxy {
         server.write_all(&read_frame(client)?.to_wire()).ok()?;
         loop {
             let frame = read_frame(client)?;
-            let (mut header, request) = <(Header, Request)>::from_wire(&frame).unwrap();
+            let mut request = &frame[..];
+            let mut header = Header::decode(&mut request).unwrap();
             let plan = &mut *self.plan.lock().unwrap();
             header.repeat_age_ms.take_if(|_| plan.hides_repeats);
-            let is_call = header.id != 0 && !matches!(request, Request::Ping);
-            let frame = (header, request).to_wire().to_wire();
+            assert!(!plan.is_released_server || Request::from_wire(request).is_some());
+            let is_call = header.id != 0 && request != Request::Ping.to_wire();
+            let frame = [&header.to_wire()[..], request].concat().to_wire();
             let delayed = plan.delayed.take();
             match plan.fault.take_if(|_| is_call) {
                 Some((fault, after @ 1..)) => plan.fault = Some((fault, after - 1)),
@@ -126,9 +132,15 @@ impl Proxy {
     }
 
     fn relay_replies(&self, server: &UnixStream, mut client: &UnixStream) -> Option<()> {
+        let mut is_welcome = true;
         loop {
             let mut frame = read_frame(server)?.to_wire();
             let plan = &mut *self.plan.lock().unwrap();
+            if std::mem::take(&mut is_welcome) && plan.is_released_server {
+                frame[4] = 1;
+            }
+            let wall_ms = u64::from_wire(&frame[12..20]).unwrap() - plan.clock_error_ms;
+            frame[12..20].copy_from_slice(&wall_ms.to_wire());
             match plan.on_reply.take_if(|(id, _)| frame[4..12] == id.to_le_bytes()) {
                 None => client.write_all(&frame).ok()?,
                 Some((_, Fault::HoldReply)) => plan.held = Some((client.try_clone().unwrap(), frame)),
