@@ -187,12 +187,11 @@ impl<'t, 'a> KeyCell<'t, 'a> {
         names: impl IntoIterator<Item = &'f [u8]>,
         f: impl FnOnce(&mut Edit<'_>) -> Result<T, CommandError>,
     ) -> Result<T, CommandError> {
-        let (now_ms, mut expired, mut first_ms, mut was_gone) = (self.issued_ms(), 0, None, false);
+        let (now_ms, mut expired, mut first_ms) = (self.issued_ms(), 0, None);
         let (result, after) = self.edit_without_event(HASH, |hash| {
             expired = fields::remove_expired(hash, now_ms, Budget::COMMAND)?;
             if expired > 0 {
                 fields::remove_if_expired(hash, names, now_ms)?;
-                was_gone = hash.look(|hash| fields::live_count(hash, now_ms))? == 0;
             }
             if fields::may_expire(hash) {
                 first_ms = hash.look(fields::first_expiry)?;
@@ -201,10 +200,6 @@ impl<'t, 'a> KeyCell<'t, 'a> {
         })?;
         if let Some(first_ms) = first_ms {
             self.tx.depend_on_expiry(Some(self.key), Expiry::at_ms(first_ms));
-        }
-        // The key's TTL has ended with its last field.
-        if was_gone && let Some(value) = self.get()?.filter(|it| !it.expiry.is_never()).map(ValueRef::to_value) {
-            self.tx.update(self.keyspace, self.key, &value.bytes, value.kind, Expiry::NEVER)?;
         }
         if expired > 0 {
             self.notify_collection(HASH, "hexpired");

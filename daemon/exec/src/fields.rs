@@ -86,11 +86,6 @@ pub fn expired_count(hash: &Collection<'_>, now_ms: u64) -> Result<u64, Error> {
     Ok(times.rank(&by_time(now_ms.saturating_add(1), &[]))?.0)
 }
 
-/// How many of the stored fields have not expired.
-pub fn live_count(hash: &Collection<'_>, now_ms: u64) -> Result<u64, Error> {
-    Ok(hash.tree(FIELDS)?.len().saturating_sub(expired_count(hash, now_ms)?))
-}
-
 /// Whether a stored field has expired.
 pub fn is_expired(hash: &Collection<'_>, field: &[u8], now_ms: u64) -> Result<bool, Error> {
     Ok(expiry_of(hash, field)?.is_some_and(|at_ms| at_ms <= now_ms))

@@ -150,7 +150,7 @@ impl<'a> KeyView<'a> {
             if let Some(first_ms) = fields::first_expiry(hash)?.filter(|ms| *ms > self.view.issued_ms()) {
                 self.view.depend_on_expiry(self.key, first_ms);
             }
-            Ok(fields::live_count(hash, self.view.issued_ms())?)
+            Ok(hash.tree(0)?.len().saturating_sub(fields::expired_count(hash, self.view.issued_ms())?))
         })
     }
 

@@ -249,19 +249,3 @@ fn a_hash_whose_fields_have_all_expired_has_no_dump() {
     until("it has expired", || client.integer("HLEN h") == 0);
     assert_eq!(client.cmd("DUMP h"), Value::Null);
 }
-
-#[test]
-fn a_keys_ttl_ends_with_its_last_field() {
-    let server = Server::start(&["--durability", "none"]);
-    let mut client = server.client();
-    for (write, count) in
-        [("HSET h g 1", 1), ("HSETNX h g 1", 16), ("HINCRBY h g 1", 17), ("HSETEX h FIELDS 1 g 1", 2000)]
-    {
-        let fields = String::from_iter((0..count).map(|n| format!(" f{n} v")));
-        for line in ["MULTI", "DEL h", &format!("HSETEX h PX 5 FIELDS {count}{fields}"), "EXPIRE h 1000", "EXEC"] {
-            assert!(!client.cmd(line).is_error());
-        }
-        until("they have expired", || client.integer("HLEN h") == 0);
-        assert_eq!([write, "TTL h", "HLEN h"].map(|line| client.integer(line)), [1, -1, 1], "{write}");
-    }
-}
