@@ -307,7 +307,8 @@ def test_a_keyspace_of_a_replaced_database_does_not_become_another(server: Serve
 def test_a_handle_skips_another_database_at_the_address_of_a_node(tmp_path: Path, stranger_is_cluster: bool) -> None:
     with cluster(tmp_path / "cluster") as nodes, corering.connect(nodes.leader().url) as db:
         db[b"k"] = b"own"
-        first = nodes.leader()
+        # It leads, unless there was an election. Any other node would join again.
+        first = nodes.nodes[0]
         first.close()
         first.start()
         if stranger_is_cluster:
