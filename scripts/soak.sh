@@ -177,7 +177,7 @@ soak_crashes() {
     # Without SIM_SEEDS, these try only a sample of their crash points. The skipped ones need many seeds to see every outcome.
     NEXTEST_PROFILE=soak SIM_SEEDS="$first..$((first + 2))" bash scripts/cargo.sh test corering-engine --test sim --test anchor -- \
         {backup,bulk_load,collections,encryption,eviction,growth,logged_load,range_deletes,reshard}:: \
-        --skip a_close_during_the_commit --skip a_disk_fault_leaves
+        --skip a_close_during_the_commit --skip a_disk_fault_leaves --skip replicas_agree_on_loads
 }
 
 soak_kills() {

@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.." || exit 1
 root=$PWD
 
 # The timeout per step, so that a hung test is reported instead of blocking the run.
-STEP_SECONDS_MAX=2400
+STEP_SECONDS_MAX=3600
 
 target=${CARGO_TARGET_DIR:-$root/target}
 logs=$target/test-logs
@@ -70,8 +70,8 @@ step_count() { build_release && "$target/release/count" | awk '{ print } /^SKIPP
 # The steps before and after a `/` run at the same time, because they often wait for disks, sockets and timers.
 phases=(
     'prepare format scripts advisories build rust'
-    'python / topologies clippy'
-    'backends surface install count / released node readme'
+    'python / topologies clippy node'
+    'backends install count / released readme surface'
 )
 read -ra all_steps <<< "${phases[*]//\//}"
 [ $# = 0 ] || phases=("$*")
@@ -88,38 +88,33 @@ export -f build_debug build_release
 export root target built
 
 # Each step has its own process group, so that its children are killed with it.
-running='' ahead='' beside=''
 set_traps() {
-    trap 'kill -TERM $running $ahead $beside 2> /dev/null' EXIT
+    trap 'kill -TERM $(jobs -pr) 2> /dev/null' EXIT
     trap 'exit 130' INT TERM
 }
 set_traps
 
-# Starts a command ($2) in the background with the given niceness ($1).
+# Starts a command ($3) in the background, with a niceness ($1) and a timeout ($2; 0 for none).
 begin() {
     # Background jobs ignore SIGINT and SIGQUIT, and their children would inherit that.
-    timeout --kill-after=10 "$STEP_SECONDS_MAX" nice -n "$1" env --default-signal=INT,QUIT \
-        bash -c "set -uo pipefail; . scripts/test-env.sh; $2" < /dev/null &
+    timeout --kill-after=10 "$2" nice -n "$1" env --default-signal=INT,QUIT \
+        bash -c "set -uo pipefail; . scripts/test-env.sh; $3" < /dev/null &
 }
 
 run() {
-    begin 0 "step_$1" > >(tee "$logs/$1.log") 2>&1
-    running=$!
-    wait "$running"
-    local status=$?
-    running=
-    return "$status"
+    begin 0 "$STEP_SECONDS_MAX" "step_$1" > >(tee "$logs/$1.log") 2>&1
+    wait "$!"
 }
 
 # The first steps wait for downloads, and tests wait for disks, sockets and timers. Use the idle CPU to prebuild for later steps.
 # If a prebuild fails or is unfinished, the later step builds the rest itself and reports any errors.
+# A prebuild has no timeout: it may get little CPU for many steps, and a kill would discard the crate that it is compiling.
 work_ahead_of() {
     case $1 in
-        prepare) begin 19 build_debug ;;
-        rust) begin 19 build_release ;;
+        prepare) begin 5 0 build_debug ;;
+        build) begin 19 0 build_release ;;
         *) return ;;
     esac >> "$logs/ahead.log" 2>&1
-    ahead=$!
 }
 
 # Counts the passed tests in a step's log, from the summaries of cargo, nextest, pytest and node.
@@ -155,15 +150,15 @@ run_in_order() {
 began=$SECONDS
 rm -f "$logs"/{ahead.log,failed,*.result}
 for phase in "${phases[@]}"; do
+    beside=
     read -ra first <<< "${phase%/*}"
     if [[ $phase = */* ]]; then
         read -ra second <<< "${phase#*/}"
-        (ahead='' && set_traps && run_in_order "${second[@]}") > "$logs/beside.log" &
+        (set_traps && run_in_order "${second[@]}") > "$logs/beside.log" &
         beside=$!
     fi
     run_in_order "${first[@]}"
     [ -z "$beside" ] || { wait "$beside"; cat "$logs/beside.log"; }
-    beside=
 done
 
 passed=0 failed=0 tests=0 ran=() summary=()

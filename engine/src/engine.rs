@@ -290,6 +290,13 @@ impl Engine {
         Stats { shards, snapshots, transactions, io, backups: self.backup_stats() }
     }
 
+    /// Each shard's visible commit, then its log's positions from appended to trimmed. Unlike
+    /// [`Engine::stats`], it copies no histograms.
+    #[doc(hidden)]
+    pub fn watermarks(&self) -> Vec<[u64; 6]> {
+        self.inner.shared.shards.iter().map(|handle| crate::report::watermarks_of(handle)).collect()
+    }
+
     /// Selects the shard thread that makes small writes durable for callers that do not flush them
     /// themselves. Choose the shard whose tasks issue most of those writes.
     ///

@@ -214,6 +214,11 @@ impl ShardStats {
     }
 }
 
+pub(crate) fn watermarks_of(handle: &ShardHandle) -> [u64; 6] {
+    let (visible, log) = (handle.view.visible(), handle.with_core(|core| *core.log().marks()));
+    [visible.0, log.appended().0, log.written().0, log.durable().0, log.applied().0, log.trimmed().0]
+}
+
 impl Stats {
     /// Returns the lock events of all shards since the database was opened.
     pub fn lock_counts(&self) -> LockCounts {

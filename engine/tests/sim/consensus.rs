@@ -6,7 +6,7 @@
 //! one.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -635,9 +635,8 @@ fn run_with_faults(group: &Rc<TestCluster>, rng: &mut Rng, scenarios_one_in: u64
         run_for(group, 5 * MS)?;
     }
     for (at, replica) in group.replicas.iter().enumerate() {
-        let replica = replica.borrow();
-        let has = |log_id: &&LogId| replica.applied.contains(log_id);
-        if let Some(missing) = acknowledged.values().find(|log_id| !has(log_id)) {
+        let applied = BTreeSet::from_iter(replica.borrow().applied.iter().copied());
+        if let Some(missing) = acknowledged.values().find(|log_id| !applied.contains(log_id)) {
             return Err(format!("at the end, replica {at} lacks {missing}, which was acknowledged"));
         }
     }

@@ -98,9 +98,11 @@ impl Ring {
         let nodes: Vec<_> = runs.filter_map(|run| run.last().copied()).collect();
         let bits = (nodes.len() * BUCKETS_PER_NODE).next_power_of_two().trailing_zeros();
         let shift = 64 - bits;
-        let starts = (0..1u64 << bits)
-            .map(|upper| nodes.partition_point(|(token, _)| token.0 < upper << shift) as u32)
-            .collect();
+        let mut starts = Vec::with_capacity(1 << bits);
+        for (index, (token, _)) in nodes.iter().enumerate() {
+            starts.resize((token.0 >> shift) as usize + 1, index as u32);
+        }
+        starts.resize(1 << bits, nodes.len() as u32);
         Ring { shards, nodes, first, starts, shift, slots: None }
     }
 
