@@ -11,7 +11,17 @@ const EXPANSION_MAX: usize = 16;
 
 /// Decodes within bounded memory. An accepted value must survive encoding and decoding again.
 pub fn check<T: PartialEq + Debug>(bytes: &[u8], decode: impl Fn(&[u8]) -> Option<T>, encode: impl Fn(&T) -> Vec<u8>) {
-    let bound = EXPANSION_MAX * bytes.len() + memory::ERROR_TEXT;
+    check_with_expansion(EXPANSION_MAX, bytes, decode, encode);
+}
+
+/// Like [`check`], for a format that may use `expansion` bytes of memory per encoded byte.
+pub fn check_with_expansion<T: PartialEq + Debug>(
+    expansion: usize,
+    bytes: &[u8],
+    decode: impl Fn(&[u8]) -> Option<T>,
+    encode: impl Fn(&T) -> Vec<u8>,
+) {
+    let bound = expansion * bytes.len() + memory::ERROR_TEXT;
     if let Some(value) = memory::at_most(bound, "a decoder", || decode(bytes)) {
         assert_eq!(decode(&encode(&value)), Some(value), "a value survives a round trip");
     }

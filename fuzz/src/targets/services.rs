@@ -14,7 +14,8 @@ pub fn check(input: &[u8]) {
     round_trip::check(input, Death::decode, Record::encode);
     round_trip::check(input, Prepared::decode, Record::encode);
     round_trip::check(input, SagaHeader::decode, Record::encode);
-    round_trip::check(input, StoredRun::decode, Record::encode);
+    // An empty result takes one byte. A growing vector holds twice its contents, plus its old buffer.
+    round_trip::check_with_expansion(3 * size_of::<Vec<u8>>(), input, StoredRun::decode, Record::encode);
     if let Ok(receipt) = Receipt::parse(input) {
         assert_eq!(Receipt::parse(receipt.to_string().as_bytes()).ok(), Some(receipt));
     }

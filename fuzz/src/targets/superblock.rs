@@ -6,6 +6,9 @@ use crate::{memory, seal};
 
 const LEN: usize = 96;
 const RESERVED_AT: usize = 64;
+const SET_BACKS_AT: usize = 112;
+const PAIR_LEN: usize = 16;
+const PADDED_LEN: usize = 144;
 
 type Decode = fn(&[u8]) -> Result<Superblock, BadSuperblock>;
 
@@ -33,7 +36,12 @@ fn check_with(input: &[u8], decode: Decode) {
 
 fn read(bytes: &[u8], decode: Decode) {
     if let Ok(superblock) = memory::at_most(memory::ERROR_TEXT, "a superblock", || decode(bytes)) {
-        assert_eq!(superblock.encode(), bytes);
+        // A set-back without a time is padding.
+        let (fixed, pairs) = bytes.split_at(SET_BACKS_AT.min(bytes.len()));
+        let mut expected = fixed.to_vec();
+        expected.extend(pairs.chunks(PAIR_LEN).filter(|pair| pair[8..] != [0; 8]).flatten());
+        expected.resize(expected.len().max(PADDED_LEN).min(bytes.len()), 0);
+        assert_eq!(superblock.encode(), expected);
         assert!(superblock.shards > 0 && superblock.vnodes > 0, "a ring has nodes");
     }
 }
