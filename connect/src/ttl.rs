@@ -16,7 +16,7 @@ const RELATIVE: Range<u64> = 0xc0de << 48..0xc0df << 48;
 /// Precedes a request that has them, with the time of the call's start. No request has this tag.
 pub(crate) const PREFIX: u8 = 0xff;
 
-fn boot_ms() -> u64 {
+pub(crate) fn boot_ms() -> u64 {
     SystemClock.boot_ns() / 1_000_000
 }
 

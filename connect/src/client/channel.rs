@@ -190,11 +190,11 @@ impl Channel {
     }
 
     fn set_clock(&self, wall_ms: u64) {
-        self.clock_offset_ms.store(wall_ms.wrapping_sub(SystemClock.boot_ns() / 1_000_000), Relaxed);
+        self.clock_offset_ms.store(wall_ms.wrapping_sub(crate::ttl::boot_ms()), Relaxed);
     }
 
     pub fn wall_ms(&self) -> u64 {
-        let server = self.clock_offset_ms.load(Relaxed).wrapping_add(SystemClock.boot_ns() / 1_000_000);
+        let server = self.clock_offset_ms.load(Relaxed).wrapping_add(crate::ttl::boot_ms());
         let own = SystemClock.wall_ms();
         if Duration::from_millis(own.abs_diff(server)) <= CLOCK_SKEW_MAX { own } else { server }
     }
