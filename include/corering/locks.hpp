@@ -129,7 +129,7 @@ public:
             changed_.notify_all();
         }
     }
-    status lost(std::uint64_t number) const {
+    status lost(std::uint64_t number, bool is_held = true) const {
         if (is_inherited()) {
             return CORERING_ERROR_FORKED;
         }
@@ -149,11 +149,12 @@ public:
                 overdue = CORERING_ERROR_DISCONNECTED;
             }
         }
-        return overdue;
+        return ended_ && is_held ? status(CORERING_ERROR_NO_SESSION) : overdue;
     }
-    void stop() {
+    void stop(bool ends_session) {
         const std::lock_guard<std::mutex> held(mutex_);
         stopped_ = true;
+        ended_ = ends_session;
         changed_.notify_all();
     }
     /* Runs until it is stopped, or the session cannot be kept alive. */
@@ -258,6 +259,7 @@ private:
     std::map<std::string, holders> holders_{};
     std::uint64_t last_ = of_session;
     bool stopped_ = false;
+    bool ended_ = false;
     /* Whether a renewal may be waiting for its turn or its reply. */
     bool busy_ = false;
 };
@@ -319,12 +321,12 @@ public:
     /// The session's hold count when the lock was granted to this object.
     std::uint32_t count() const noexcept { return grant_.count; }
     /// The error with which renewing the lock or its session failed; OK if there was none. A loss
-    /// is detected with a delay.
+    /// is detected with a delay, and not after `session::detach`.
     status lost() const noexcept {
         if (share_lost_) {
             return CORERING_ERROR_NOT_HELD;
         }
-        return renewals_ ? renewals_->lost(number_) : CORERING_OK;
+        return renewals_ ? renewals_->lost(number_, owns()) : CORERING_OK;
     }
     /// For `write_options::guards`. It borrows the name, whose address is stable when the lock
     /// moves.
@@ -580,7 +582,7 @@ public:
             return done{};
         }
         const std::unique_ptr<session_state> last = std::move(state_);
-        last->stop();
+        last->stop(true);
         return detail::check(corering_session_end(last->db, &last->key));
     }
     /// Gives up ownership without ending the session, and returns its credentials (zeroes if it has
@@ -594,7 +596,7 @@ public:
         if (last->transient) {
             (void)corering_session_persist(last->db, &last->key);
         }
-        last->stop();
+        last->stop(false);
         return last->key;
     }
 
@@ -646,13 +648,13 @@ private:
         bool transient = false;
 
         session_state(corering_db *of, corering_session session) : db(of), key(session) {}
-        void stop() {
+        void stop(bool ends_session) {
             if (roster->is_inherited()) {
                 /* Leaked, because their destructors would wait for the parent's thread. */
                 (void)new auto(std::make_pair(roster, std::move(thread)));
                 return;
             }
-            roster->stop();
+            roster->stop(ends_session);
             if (thread.joinable()) {
                 thread.join();
             }
@@ -671,7 +673,7 @@ private:
     static failure ended() { return failure{CORERING_ERROR_NO_SESSION, "the session has ended"}; }
     void end_quietly() noexcept {
         if (state_) {
-            state_->stop();
+            state_->stop(true);
             if (!state_->roster->is_inherited()) {
                 (void)corering_session_end(state_->db, &state_->key);
             }

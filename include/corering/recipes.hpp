@@ -91,7 +91,16 @@ private:
     static constexpr std::uint64_t group_versions_end = std::uint64_t{1} << 48;
     static constexpr int read_attempts = 5;
 
-    bool admits(std::string_view key) const { return recursive_ || key.find('/', prefix_.size()) == key.npos; }
+    friend class election;
+    struct one_key {};
+    mirror(one_key, const db &database, std::string key)
+        : db_(database), prefix_(std::move(key)), recursive_(false), is_exact_(true) {
+        begin();
+    }
+
+    bool admits(std::string_view key) const {
+        return is_exact_ ? key == prefix_ : recursive_ || key.find('/', prefix_.size()) == key.npos;
+    }
 
     void begin() {
         must_begin_ = true;
@@ -133,6 +142,7 @@ private:
     const db &db_;
     std::string prefix_;
     bool recursive_;
+    bool is_exact_ = false;
     std::optional<corering::watch> watch_;
     std::uint64_t seen_ = 0;
     bool must_begin_ = true;
@@ -169,7 +179,7 @@ public:
         leadership.unlock();
     }
     /// Follows the leader, which is the mirror's only entry, if it has one.
-    mirror observe() const { return mirror(db_, key_, false); }
+    mirror observe() const { return mirror(mirror::one_key{}, db_, key_); }
     /// The current leader. One that released its lock without `resign` is shown until the next
     /// takes over.
     std::optional<std::string> leader() const {

@@ -426,8 +426,11 @@ void keeping_alive(corering::db &db) {
     CHECK(kept.lost() == CORERING_OK && db.put("k", "alive", guarded_by(lock)) > 0);
     CHECK(thrown([&] { left.keep_alive(); }).code == CORERING_ERROR_NO_SESSION);
 
+    CHECK([&] { return db.new_session().acquire("orphan"); }().lost() == CORERING_ERROR_NO_SESSION);
+
     auto moved = std::move(kept);
     const auto key = moved.detach();
+    CHECK(lock.lost() == CORERING_OK);
     options.ttl = milliseconds(10000);
     options.keep_alive = true;
     auto again = corering::session::attach(db.raw(), key, options);
@@ -633,7 +636,10 @@ void members(corering::db &db) {
     CHECK(places.next(soon) && places.entries().at(registry.key("web", "1")) == "host:1");
 
     corering::election of_a(db, a, "leading"), of_b(db, b, "leading");
+    db.put("leading/leaderboard", "1");
     auto leaders = of_a.observe();
+    CHECK(leaders.entries().empty());
+    db.put("leading/leaderboard", "2");
     of_a.resign(of_a.campaign("a"));
     auto led = of_b.campaign("b");
     CHECK(leaders.next(soon) && leaders.entries().begin()->second == "a");

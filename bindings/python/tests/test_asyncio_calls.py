@@ -61,6 +61,15 @@ def test_a_lock_is_released_after_the_queue_has_closed(db: corering.Database) ->
     run(db, test)
 
 
+def test_a_released_lock_is_not_lost(db):
+    async def test(adb):
+        async with adb.lock("own") as lock:
+            pass
+        assert lock.lost is None
+
+    run(db, test)
+
+
 def test_keyspaces(db: corering.Database) -> None:
     async def test(adb: aio.AsyncDatabase) -> None:
         users = await adb.keyspace("users")

@@ -227,6 +227,14 @@ def test_a_ttl_is_kept_alive_through_an_upgrade(db: corering.Database) -> None:
         assert part.token == one.token and part.mode == "exclusive" and one.lost is None
 
 
+def test_a_lock_is_lost_when_its_session_is_closed(db):
+    with db.session() as session:
+        held, released = session.lock(b"held"), session.lock(b"released")
+        with released:
+            assert held.acquire() and held.lost is None
+    assert isinstance(held.lost, corering.NoSessionError) and released.lost is None
+
+
 def test_a_lock_that_cannot_be_kept_alive_is_lost(db: corering.Database) -> None:
     # Locks of a session without a keep-alive thread are not renewed.
     idle = db.session(keep_alive=False)

@@ -85,6 +85,8 @@ class Session:
         #: Whether the session ends at the next open of the database.
         self._transient = False
         self._closed = False
+        #: False if it is detached, or if its end is how its lock is released.
+        self._loses_holds_at_end = True
         #: Losses that were fetched, but not returned because a signal handler raised.
         self._undelivered_losses: list[Loss] = []
         #: Its holds, by name.
@@ -257,6 +259,7 @@ class Session:
         renewed until they are acquired again.
         """
         key = self.key
+        self._loses_holds_at_end = False
         self._closed = True
         self._stop()
         return key
@@ -386,10 +389,12 @@ class Lock:
     def lost(self) -> Optional[Error]:
         """The error with which renewing the lock or its session failed, or None. A loss is detected
         with a delay. A `DisconnectedError` means that no renewal was answered for a ttl; it goes away if
-        the lock turns out to be held still.
+        the lock turns out to be held still. Nothing is detected after `Session.detach`.
         """
         hold = self._guarding_hold()
         if hold is not None:
+            if hold.session._closed and hold.session._loses_holds_at_end and not (hold.lost or hold.session.lost):
+                return error(lib.CORERING_ERROR_NO_SESSION, "the lock's session was closed")
             return hold.lost or hold.session.lost or hold.session._keep_alive.overdue(hold)
         return self._session_source.lost if isinstance(self._session_source, Session) else None
 
