@@ -27,6 +27,7 @@ pub struct ProcessState {
     pub access: Arc<LiveAccess>,
     /// The setting `bind`, as resolved at startup.
     bind: Vec<String>,
+    reserved: sockets::ReservedPort,
     pub control: ControlSender,
     pub events: mpsc::Receiver<ControlEvent>,
     pub levels: LevelHandle,
@@ -52,12 +53,14 @@ impl ProcessState {
             settings: Arc::new(settings.clone()),
         }));
         let bind = sockets::resolved_bind(&settings)?;
+        let reserved = sockets::ReservedPort::new(&settings)?;
         let console = settings.console.map(|address| Console::start(address, Arc::clone(&access))).transpose()?;
         Ok(ProcessState {
             settings,
             accounts: None,
             access,
             bind,
+            reserved,
             control,
             events,
             levels,
@@ -69,7 +72,7 @@ impl ProcessState {
 
     /// The settings for binding sockets.
     pub fn listen_settings(&self) -> Settings {
-        Settings { bind: self.bind.clone(), ..self.settings.clone() }
+        Settings { bind: self.bind.clone(), port: self.reserved.port, ..self.settings.clone() }
     }
 
     /// Creates the state of a standalone server, or of a node if `cluster` is set.

@@ -11,6 +11,7 @@ use corering_engine::runtime::net::{Address, BoundSocket, TcpOptions, listener};
 use corering_exec::config::Settings;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
+use socket2::{Domain, Socket, Type};
 
 /// The reply to a client that protected mode denies. Client libraries recognise the first sentence.
 pub const PROTECTED: &str = "-DENIED Redis is running in protected mode because protected mode is enabled and no password is set for the \
@@ -93,6 +94,36 @@ impl Sockets {
             shard.push(bound);
         }
         Ok(())
+    }
+}
+
+/// The client port. If the kernel has chosen it, sockets that do not listen keep the kernel from
+/// giving it to another process while the server becomes a node or joins a cluster.
+pub struct ReservedPort {
+    pub port: u16,
+    sockets: Vec<Socket>,
+}
+
+impl ReservedPort {
+    pub fn new(settings: &Settings) -> Result<ReservedPort, Failure> {
+        let mut reserved = ReservedPort { port: settings.port, sockets: Vec::new() };
+        if settings.port != 0 {
+            return Ok(reserved);
+        }
+        for BindAddress { ip, is_optional } in bind_addresses(settings)? {
+            let address = SocketAddr::new(ip, reserved.port);
+            let reserve = || {
+                let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+                socket.set_reuse_address(true)?;
+                socket.bind(&address.into())?;
+                Ok((socket.local_addr()?.as_socket().unwrap_or(address).port(), socket))
+            };
+            if let Some((port, socket)) = bind_with_retry(address, is_optional, reserve)? {
+                reserved.port = port;
+                reserved.sockets.push(socket);
+            }
+        }
+        Ok(reserved)
     }
 }
 
@@ -260,6 +291,20 @@ mod tests {
         }
         let again = Sockets::bind(&Settings { port: sockets.port, ..settings }, 1).err().map(|failure| failure.status);
         assert_eq!(again, Some(exit::IN_USE));
+    }
+
+    #[test]
+    fn a_chosen_port_stays_bound_between_listeners() {
+        let reserved = ReservedPort::new(&Settings { port: 0, ..Settings::default() }).unwrap();
+        let settings = Settings { port: reserved.port, ..Settings::default() };
+        for _ in 0..2 {
+            let listeners = Sockets::bind(&settings, 2).unwrap();
+            assert!(check_free(&settings).is_err());
+            drop(listeners);
+            let other = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, reserved.port));
+            assert_eq!(other.bind(&address.into()).unwrap_err().kind(), ErrorKind::AddrInUse);
+        }
     }
 
     #[test]
