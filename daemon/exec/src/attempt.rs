@@ -41,6 +41,8 @@ pub struct ScriptAttempt {
     watched: Vec<WatchedKey>,
     /// The latest commit when the script first read all keys, if it did.
     full_scan_ts: Option<CommitTs>,
+    /// Keeps compactions from dropping the deletes and expired values that show a change since then.
+    snapshot: Option<corering_engine::Snapshot>,
     draft: OpenDraft,
     /// The Unix time of its first command on keys, or the coordinator's.
     pub issued_ms: Option<u64>,
@@ -138,6 +140,10 @@ impl CommandContext {
             return AttemptResult::Failed(error.into());
         }
         if starts_full_scan {
+            match self.client().view() {
+                Ok(snapshot) => attempt.snapshot = Some(snapshot),
+                Err(error) => return AttemptResult::Failed(error.into()),
+            }
             attempt.shards = (0..self.client().shard_count()).map(ShardId).collect();
         }
         let (keyspace, mut new_keys) = (program.keyspace, Vec::new());
@@ -195,6 +201,7 @@ impl CommandContext {
             guards,
             watched,
             full_scan_ts,
+            snapshot: _held_until_validated,
             mut draft,
             mut notifications,
             publishes,

@@ -509,4 +509,15 @@ fn a_script_is_retried_if_a_key_expires_after_it_was_listed() {
         local from = os.clock() while os.clock() < from + 0.6 do end redis.call('INCR', key) end";
     assert_eq!(client.call(&["EVAL", script, "0"]), Value::Null);
     assert_eq!(client.cmd("GET k"), Value::Null);
+    // Also if a compaction meanwhile could drop every trace of the key.
+    for (set, remove) in [("SET k 100 PX 500", "PING"), ("SET k 100", "DEL k")] {
+        let mut other = server.client();
+        client.ok(set);
+        client.send(&["EVAL", &script.replace("0.6", "1.5"), "0"]).unwrap();
+        std::thread::sleep(Duration::from_millis(600));
+        other.cmd(remove);
+        other.cmd("BGREWRITEAOF");
+        assert_eq!(client.reply().unwrap(), Value::Null);
+        assert_eq!(client.cmd("GET k"), Value::Null, "{set}");
+    }
 }
