@@ -11,6 +11,7 @@ import os
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import corering
@@ -167,6 +168,44 @@ def test_leaders_avoid_links_that_open_no_new_connections(tmp_path: Path, is_gro
         for node in (one, two):
             for key in range(30):
                 until(functools.partial(stores, nodes.nodes[node], f"key{key}"))
+
+
+@pytest.mark.parametrize(("first", "revocation", "seconds"), [(70, "off", 2), (73, "resetkeys", 10), (76, "resetpass", 10)])
+def test_a_node_that_missed_a_revocation_does_not_lead_by_the_old_rights(tmp_path, first, revocation, seconds):
+    with Network(first) as network, ThreadPoolExecutor(24) as pool:
+        nodes = network.enter_context(cluster(tmp_path, network.node))
+        for step in ("grow", "balance"):
+            tool("cluster", step, "--url", f"redis://{nodes.nodes[0].address}")
+        leader = nodes.leader()
+        stale, other = (number for number, node in enumerate(nodes.nodes) if node is not leader)
+        leader.command("ACL", "SETUSER", "app", "on", ">word", "~*", "+@all")
+
+        # Its Raft connections stay open. Its poll of the catalog ends with the term, and it can open no other.
+        chain = f"type filter hook output priority 0; oifname eth0 {SYN} reject with tcp reset;"
+        subprocess.run([*network.wrappers[stale], "nft", f"table ip t {{ chain c {{ {chain} }}; }}"], check=True)
+
+        def revoke():
+            with contextlib.suppress(redis.RedisError):
+                return leader.command("ACL", "SETUSER", "app", revocation)
+
+        def write(key):
+            host, port = nodes.nodes[stale].address.split(":")
+            while time.monotonic() < end:
+                with contextlib.suppress(redis.RedisError), redis.Redis(host, int(port), username="app", password="word") as app:
+                    app.set(key, 1)
+                time.sleep(0.1)
+
+        tool("cluster", "lead", str(other), "--url", f"redis://{leader.address}")
+        time.sleep(1)
+        until(revoke)
+        assert "on" in nodes.nodes[stale].command("ACL", "LIST")[0].split()
+        leader.process.kill()
+        end = time.monotonic() + seconds + 2
+        writes = pool.map(write, range(24))
+        time.sleep(seconds)
+        subprocess.run([*network.wrappers[stale], "nft", "flush ruleset"], check=True)
+        list(writes)
+        assert nodes.nodes[other].command("EXISTS", *map(str, range(24))) == 0
 
 
 def stores(node: Server, key: str) -> bool:

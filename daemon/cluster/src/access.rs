@@ -122,6 +122,8 @@ pub struct Protection {
     pub limits_anonymous: bool,
     pub requires_tls: bool,
     pub requires_certificate: bool,
+    /// `None` for a node of a release that does not report it.
+    pub users_by_certificate: Option<bool>,
     pub protected_mode: bool,
 }
 
@@ -133,6 +135,7 @@ impl Protection {
             limits_anonymous: !default.allows_anonymous() || !default.is_unrestricted(),
             requires_tls,
             requires_certificate: requires_tls && settings.tls_ca_cert_file.is_some(),
+            users_by_certificate: Some(settings.users_by_certificate),
             protected_mode: settings.protected_mode,
         }
     }
@@ -160,9 +163,16 @@ impl Protection {
             Some("does not require TLS")
         } else if required.requires_certificate && !self.requires_certificate {
             Some("requires no client certificate")
+        } else if required.limits_by_certificate_alone() && self.users_by_certificate == Some(false) {
+            Some("lacks `tls-auth-clients-user CN`")
         } else {
             None
         }
+    }
+
+    /// Whether a client would be `default` if its certificate did not name another user.
+    fn limits_by_certificate_alone(self) -> bool {
+        self.requires_certificate && self.users_by_certificate == Some(true) && !self.requires_password
     }
 
     fn is_anonymous(self) -> bool {
@@ -185,6 +195,7 @@ impl Protection {
             "limits_anonymous": self.limits_anonymous,
             "tls": self.requires_tls,
             "certificate": self.requires_certificate,
+            "users_by_certificate": self.users_by_certificate,
             "protected_mode": self.protected_mode,
         })
     }
@@ -195,6 +206,7 @@ impl Protection {
             limits_anonymous: value["limits_anonymous"].as_bool()?,
             requires_tls: value["tls"].as_bool()?,
             requires_certificate: value["certificate"].as_bool()?,
+            users_by_certificate: value["users_by_certificate"].as_bool(),
             protected_mode: value["protected_mode"].as_bool()?,
         })
     }

@@ -238,7 +238,7 @@ pub(super) fn check_nodes(node: &Node, is_chosen: impl Fn(Option<NodeId>) -> boo
     })
 }
 
-fn exchange(node: &Node, other: &NodeInfo) -> io::Result<()> {
+pub(super) fn exchange(node: &Node, other: &NodeInfo) -> io::Result<()> {
     let (mut stream, key) = (node.peers.reach(other)?, &other.key);
     let request = fill_packet(health_message(node, key), stream.get_ref());
     // The node may have been removed during the handshake, and must not get the new secret.
@@ -312,6 +312,7 @@ fn probe_client_port(address: &str) -> Option<Protection> {
         limits_anonymous: true,
         requires_tls,
         requires_certificate: requires_tls,
+        users_by_certificate: None,
         protected_mode: true,
     })
 }

@@ -229,10 +229,14 @@ impl PeerDirectory {
             self.record_address(info);
         }
         let protection = Protection::from_json(&greeting["protection"]);
-        let digest = self.access.get().digest(&self.first_secret);
+        let access = self.access.get();
+        let digest = access.digest(&self.first_secret);
+        // Not in the digest, which must equal that of older releases.
+        let by_certificate = protection.and_then(|theirs| theirs.users_by_certificate);
         self.update_peer(key, |peer| {
             (peer.is_legacy, peer.protection, peer.probed_term) = (protection.is_none(), protection, None);
-            peer.has_other_users = greeting["users"].as_str().is_some_and(|users| users != digest);
+            peer.has_other_users = greeting["users"].as_str().is_some_and(|users| users != digest)
+                || by_certificate.is_some_and(|theirs| theirs != access.settings.users_by_certificate);
         });
     }
 

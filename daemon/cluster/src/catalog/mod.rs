@@ -68,6 +68,8 @@ pub struct Catalog {
     waiters: Mutex<Vec<(u64, oneshot::Sender<()>)>>,
     /// Locked for the whole of an installation.
     listeners: Mutex<Vec<Weak<dyn Listener>>>,
+    /// Held during a copy from a peer, so that several do not share a slow link.
+    copying: Mutex<()>,
     /// Each connection has at most one job here.
     jobs: mpsc::Sender<proposer::Job>,
     leader: leader::LeaderState,
@@ -107,6 +109,7 @@ impl Catalog {
             is_following: AtomicBool::new(false),
             waiters: Mutex::default(),
             listeners: Mutex::default(),
+            copying: Mutex::default(),
             jobs,
             leader: leader::LeaderState::default(),
         };

@@ -1,16 +1,20 @@
 //! With several groups, a node can lead one without reaching the root group's leader. So nodes pass the
 //! catalog on to each other, and their health checks spread who has which rights.
 //!
-//! Guards: a change succeeds only once the leader and a quorum of every group have saved it.
+//! Guards: a change succeeds only once the leader and a quorum of every group have saved it. A new
+//! leader asks a quorum before it serves.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use corering_engine::raft::RaftGroup as _;
+use corering_engine::runtime::Executor;
 use corering_engine::runtime::peers::NodeId;
 use corering_exec::errors::CommandError;
+use corering_groups::Leader;
 use serde_json::Value;
 
 use super::proposer::LEADER_TIMEOUT;
@@ -23,6 +27,9 @@ use crate::protocol::read_long_message;
 
 /// The leader's own update usually arrives within this time, and disconnects nobody.
 const COPY_AFTER: Duration = POLL_INTERVAL.saturating_mul(2);
+
+/// After this, a leader hands over if it knows of newer rights. Otherwise it serves: no node may be able to open connections.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What this node both runs by and would restart with.
 fn own_version(node: &Node) -> u64 {
@@ -49,11 +56,53 @@ pub fn record_versions(node: &Node, versions: &Value) {
 pub fn catch_up(node: &Node, other: &NodeInfo) -> io::Result<()> {
     let version = node.peers.peer(&other.key).rights_version;
     if node.catalog.await_version(version, COPY_AFTER).version < version {
+        let _copying = node.catalog.copying.try_lock().ok_or(io::ErrorKind::WouldBlock)?;
         let mut stream = follower::connect_to(node, other.clone(), "copy")?;
         let copy = Snapshot::from_json(&read_long_message(&mut stream)?, &Snapshot::default());
         node.catalog.install(Arc::new(copy.ok_or(io::ErrorKind::InvalidData)?), Arrival::Late);
     }
     Ok(())
+}
+
+/// Waits until the new leader of a data group has the rights of a quorum of its voters.
+pub async fn catch_up_with_quorum(node: &Arc<Node>, leader: &Leader, executor: &dyn Executor) {
+    let Some(replica) = node.groups.replica(leader.group) else { return };
+    let members = replica.raft.status().members;
+    let voters = Vec::from_iter(members.iter().filter(|member| member.is_voter).map(|member| Some(member.node)));
+    let (confirmed, mut deadline) = (Arc::new(AtomicUsize::new(1)), Instant::now() + QUORUM_TIMEOUT);
+    for (_, other) in node.peers.others().into_iter().filter(|(number, _)| voters.contains(number)) {
+        let (node, confirmed) = (Arc::clone(node), Arc::downgrade(&confirmed));
+        let ask = move || {
+            while confirmed.strong_count() > 0 {
+                if health::exchange(&node, &other).and_then(|()| catch_up(&node, &other)).is_ok() {
+                    confirmed.upgrade().inspect(|count| _ = count.fetch_add(1, Ordering::SeqCst));
+                    return;
+                }
+                std::thread::sleep(5 * RETRY_INTERVAL);
+            }
+        };
+        if let Err(error) = std::thread::Builder::new().name("corering-check".to_owned()).spawn(ask) {
+            tracing::warn!(%error, "cannot start a health check thread");
+        }
+    }
+    while 2 * confirmed.load(Ordering::SeqCst) <= voters.len() {
+        let status = replica.raft.status();
+        if status.term != leader.term || status.leader != Some(status.id) {
+            return;
+        }
+        if Instant::now() >= deadline {
+            let (group, own) = (leader.group, node.catalog.version());
+            let newer = health::nodes_where(node, |peer| peer.rights_version > own);
+            if !newer.iter().any(|number| voters.contains(&Some(*number))) {
+                return tracing::warn!("group {group} may run by outdated users: its new leader cannot ask a quorum");
+            }
+            tracing::warn!("not serving group {group}: this node lacks the latest users, and cannot copy them in time");
+            // If no voter can take over, this is tried again.
+            let _ = replica.raft.transfer_leadership(leader.term, None);
+            deadline += QUORUM_TIMEOUT;
+        }
+        executor.sleep(Duration::from_millis(1)).await;
+    }
 }
 
 /// Waits until every group runs by this node's rights, or by later ones.

@@ -23,6 +23,7 @@ use corering_engine::runtime::{Executor, Fs, Host, LocalFuture, ShardMain, off_c
 use corering_engine::{Error, Options, Result};
 use corering_groups::{CallError, CallResult, Config, Environment, GroupId, Groups, Leader, SplitCheck};
 
+use crate::catalog::relay;
 use crate::chaos::{Chaos, ChaosExecutor};
 use crate::control::{ControlEvent, ControlSender};
 use crate::join::cluster_id;
@@ -125,7 +126,12 @@ impl Environment for NodeEnvironment {
     fn start_serving<'a>(&'a self, leader: &'a Arc<Leader>, executor: &'a dyn Executor) -> LocalFuture<'a, ()> {
         match leader.group.is_root() {
             true => Box::pin(async { self.control.send(ControlEvent::BecameLeader(leader.engine.clone())) }),
-            false => self.run_blocking(leader, executor, |_, service, leader| service.start(leader)),
+            false => Box::pin(async move {
+                if let Some((node, _)) = self.started.get() {
+                    relay::catch_up_with_quorum(node, leader, executor).await;
+                }
+                self.run_blocking(leader, executor, |_, service, leader| service.start(leader)).await;
+            }),
         }
     }
 
