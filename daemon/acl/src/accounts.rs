@@ -76,6 +76,8 @@ pub struct Login {
     authenticated: bool,
     /// `default` needs no password.
     allows_anonymous: bool,
+    /// The connection must authenticate even if `default` needs no password.
+    is_refused: bool,
     version: u64,
     catalog: Arc<Catalog>,
 }
@@ -87,7 +89,13 @@ impl Login {
         let users = accounts.users.load();
         let user = Arc::clone(users.default_user());
         let allows_anonymous = user.allows_anonymous();
-        Login { user, authenticated: allows_anonymous, allows_anonymous, version, catalog: Arc::clone(users.catalog()) }
+        let catalog = Arc::clone(users.catalog());
+        Login { user, authenticated: allows_anonymous, allows_anonymous, is_refused: false, version, catalog }
+    }
+
+    /// Denies a client that claims to be a disabled user the permissions of `default`.
+    pub fn refuse(&mut self) {
+        (self.authenticated, self.is_refused) = (false, true);
     }
 
     pub fn user(&self) -> &Arc<User> {
@@ -99,7 +107,7 @@ impl Login {
     }
 
     pub fn is_authenticated(&self) -> bool {
-        self.authenticated || self.allows_anonymous
+        self.authenticated || self.allows_anonymous && !self.is_refused
     }
 
     pub fn switch_user(&mut self, user: Arc<User>) {
@@ -123,7 +131,8 @@ impl Login {
             Some(_) => LoginRefresh::Changed,
         };
         let authenticated = self.authenticated && outcome != LoginRefresh::Deleted;
-        *self = Login { user: current.unwrap_or_else(|| Arc::clone(&fresh.user)), authenticated, ..fresh };
+        let user = current.unwrap_or_else(|| Arc::clone(&fresh.user));
+        *self = Login { user, authenticated, is_refused: self.is_refused, ..fresh };
         outcome
     }
 

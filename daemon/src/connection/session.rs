@@ -401,7 +401,6 @@ impl Session {
     pub fn reset(&mut self) {
         self.select(Keyspace::DEFAULT);
         self.set_protocol(Protocol::Resp2);
-        self.log_out();
         self.read_level = ReadLevel::default();
         self.reply_mode = ReplyMode::On;
         self.end_multi();
@@ -414,6 +413,7 @@ impl Session {
         self.info().set(ClientFlags::NO_EVICT, false);
         self.info().set(ClientFlags::NO_TOUCH, false);
         self.info().set(ClientFlags::SLOT_ORDER, false);
+        self.log_out();
     }
 
     /// Interactive transactions of this connection.

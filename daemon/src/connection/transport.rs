@@ -167,6 +167,11 @@ impl Transport {
         self.with_tls(TlsSession::peer_name).flatten()
     }
 
+    /// Makes [`Transport::peer_name`] return the name once more.
+    pub fn repeat_peer_name(&self) {
+        self.with_tls(|tls| tls.name_taken = false);
+    }
+
     /// Like [`Stream::recv`].
     pub async fn recv(&self, buf: Vec<u8>) -> (io::Result<usize>, Vec<u8>) {
         let Some(mode) = &self.mode else { return self.socket().recv(buf).await };

@@ -32,6 +32,8 @@ impl Session {
     /// Logs in as a user. Returns whether the password was accepted.
     pub fn authenticate(&mut self, name: &[u8], password: &[u8]) -> bool {
         let Some(user) = self.accounts().authenticate(name, password) else { return false };
+        // Its certificate must not replace this user if `tls-auth-clients-user` is enabled later.
+        self.connection.stream.peer_name();
         let before = Arc::clone(self.login.user());
         self.login.switch_user(user);
         self.apply_login();
@@ -39,24 +41,40 @@ impl Session {
         true
     }
 
-    /// Logs in as the user that the client's certificate names, if the settings enable that.
-    /// Otherwise keeps the current user.
-    pub fn authenticate_by_certificate(&mut self) {
-        if !self.settings().users_by_certificate {
-            return;
+    /// Logs in, once, as the user that the client's certificate names, if the settings enable that.
+    /// Returns whether the user may have changed.
+    pub fn authenticate_by_certificate(&mut self) -> bool {
+        if self.settings().users_by_certificate
+            && let Some(name) = self.connection.stream.peer_name()
+        {
+            self.log_in_as_certified(&name);
+            return true;
         }
-        let Some(name) = self.connection.stream.peer_name() else { return };
-        match self.accounts().users().get(&name).filter(|user| user.is_enabled()).cloned() {
-            Some(user) => {
-                self.login.switch_user(user);
-                self.apply_login();
-            }
-            None => tracing::info!(
+        false
+    }
+
+    #[cold]
+    fn log_in_as_certified(&mut self, name: &[u8]) {
+        let (before, user) = (Arc::clone(self.login.user()), self.accounts().users().get(name).cloned());
+        let name = String::from_utf8_lossy(name);
+        match user {
+            Some(user) if user.is_enabled() => self.login.switch_user(user),
+            None if self.login.may_do_all() => tracing::warn!(
                 client.address = %self.info().addr,
-                "the client's certificate names {:?}, which is not an enabled user",
-                String::from_utf8_lossy(&name)
+                "the client's certificate names {name:?}, which is not a user, so it has all permissions of `default`"
             ),
+            _ => {
+                tracing::info!(
+                    client.address = %self.info().addr,
+                    "the client's certificate names {name:?}, which is not an enabled user"
+                );
+                if user.is_some() {
+                    self.login.refuse();
+                }
+            }
         }
+        self.apply_login();
+        self.drop_lost_rights(&before);
     }
 
     /// Continues as a user whom another node has authenticated.
@@ -80,10 +98,12 @@ impl Session {
         }
     }
 
-    /// Reverts the client to the `default` user.
+    /// Reverts the client to the user of a new connection.
     pub(super) fn log_out(&mut self) {
         self.login = Login::new(self.accounts());
         self.apply_login();
+        self.connection.stream.repeat_peer_name();
+        self.authenticate_by_certificate();
     }
 
     pub(super) fn apply_login(&mut self) {

@@ -106,7 +106,9 @@ pub fn announce(program: &ProcessState, addresses: &str, description: &str) -> R
         server.port = port,
         "ready on {addresses}: {data} in {dir}, {description}, durability {durability}"
     );
-    if program.access.get().protection().is_local_only() && settings.bind.iter().any(|name| !is_loopback_name(name)) {
+    let protection = program.access.get().protection();
+    users::warn_of_ineffective_certificates(settings, protection);
+    if protection.is_local_only() && settings.bind.iter().any(|name| !is_loopback_name(name)) {
         tracing::warn!("only clients on this host are served: no password is set (see requirepass and protected-mode)");
     }
     notify::ready(&format!("ready on {addresses}"));

@@ -1,6 +1,7 @@
 //! Loads the ACL users at startup.
 
 use corering_acl::{Accounts, AclFile, Users};
+use corering_cluster::access::Protection;
 use corering_exec::config::Settings;
 
 use crate::command::permissions::catalog;
@@ -32,6 +33,21 @@ pub fn warn_of_ignored_password(settings: &Settings) {
             settings.aclfile.as_ref().map_or("the setting `user`".to_owned(), |path| path.display().to_string());
         tracing::warn!(
             "`requirepass` is ignored: {source} sets different passwords for the user `default`; remove one of the two"
+        );
+    }
+}
+
+/// Warns if client certificates are meant to select users, but do not limit what clients may do.
+pub fn warn_of_ineffective_certificates(settings: &Settings, protection: Protection) {
+    if !settings.users_by_certificate {
+        return;
+    }
+    if settings.tls_ca_cert_file.is_none() {
+        tracing::warn!("`tls-auth-clients-user` has no effect without `tls-ca-cert-file`");
+    } else if !protection.limits_anonymous {
+        tracing::warn!(
+            "a certificate of an unknown or deleted user has all permissions, as has any client after `AUTH default`: \
+             set `requirepass`, or turn the user `default` off"
         );
     }
 }

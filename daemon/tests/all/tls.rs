@@ -296,6 +296,85 @@ fn a_client_certificate_authenticates_its_user() {
 }
 
 #[test]
+fn a_certificate_of_a_user_does_not_fall_back_to_the_default_user() {
+    let ca = TestCa::new();
+    let (files, [trusted, _]) = (ca.issue("server", "localhost"), openssl_cert("ca"));
+    let server = Server::start(&[&flags("optional", &files)[..], &["--tls-ca-cert-file", &trusted]].concat());
+    let connect = || ca.client(&server, "localhost", Some(&openssl_cert("client"))).unwrap();
+    let expect = |client: &mut TlsClient, steps: &[(&str, &str)]| {
+        for (command, expected) in steps {
+            let reply = crate::cluster_groups::text(&client.cmd(command).unwrap());
+            assert!(reply.contains(expected), "{command}: {reply}");
+        }
+    };
+    let script = "EVAL return(redis.call('set','b','1')) 0";
+    let limited = [(script, "No permissions"), ("SET a 1", "OK"), ("SET b 1", "NOPERM"), ("ACL WHOAMI", "client")];
+    let mut admin = server.client();
+    admin.ok("ACL SETUSER client on ~a +@all");
+    admin.ok("ACL SETUSER other on >word +@all");
+
+    let (mut early, mut logged_in) = (connect(), connect());
+    expect(&mut early, &[(script, "OK")]);
+    expect(&mut logged_in, &[("AUTH other word", "OK")]);
+    server.all_nodes().for_each(|node| node.client().ok("CONFIG SET tls-auth-clients-user CN"));
+    expect(&mut early, &limited);
+    expect(&mut logged_in, &[("ACL WHOAMI", "other"), ("RESET", "RESET")]);
+    expect(&mut logged_in, &limited);
+
+    admin.ok("ACL SETUSER client off");
+    expect(&mut early, &[("SET a 1", "OK"), ("RESET", "RESET")]);
+    for mut refused in [early, connect()] {
+        admin.ok("ACL SETUSER other ~c");
+        expect(&mut refused, &["SET b 1", script, "HELLO 3", "CLUSTER INVITE"].map(|command| (command, "NOAUTH")));
+        expect(&mut refused, &[("AUTH other word", "OK"), ("SET c 1", "OK")]);
+    }
+
+    admin.cmd("ACL DELUSER client");
+    expect(&mut connect(), &[("ACL WHOAMI", "default")]);
+    until("it warns", || server.log_text().contains("which is not a user, so it has all permissions"));
+}
+
+#[test]
+fn the_status_names_a_node_that_ignores_the_users_of_certificates() {
+    let mut cluster = crate::group_operations::first_node(&[], &["--tls-auth-clients-user", "CN"], |_| ());
+    crate::group_operations::join(&mut cluster, 1, &[]);
+    crate::group_operations::await_status(&cluster, "have different users, passwords or TLS settings");
+}
+
+#[test]
+fn certificates_that_limit_nobody_draw_a_warning() {
+    let (files, [trusted, _]) = (openssl_cert("server"), openssl_cert("ca"));
+    for (more, expected) in [
+        (&[][..], [true, false]),
+        (&["--tls-ca-cert-file", &trusted], [false, true]),
+        (&["--tls-ca-cert-file", &trusted, "--requirepass", "word"], [false, false]),
+    ] {
+        let mut server =
+            Server::standalone(&[&flags("yes", &files)[..], &["--tls-auth-clients-user", "CN"], more].concat());
+        server.signal("TERM");
+        server.wait();
+        let log = server.log_text();
+        assert_eq!(["has no effect without", "has all permissions"].map(|text| log.contains(text)), expected, "{log}");
+    }
+}
+
+#[test]
+fn a_node_that_ignores_the_users_of_certificates_cannot_join() {
+    let (files, [trusted, _]) = (openssl_cert("server"), openssl_cert("ca"));
+    let mut cluster = crate::common::cluster::Cluster::unstarted(&[]);
+    cluster.start(0, &[]);
+    let invitation = cluster.invitation("start");
+    cluster.stop(0);
+    let tls =
+        ["--tls", "yes", "--tls-cert-file", &files[0], "--tls-key-file", &files[1], "--tls-ca-cert-file", &trusted];
+    let (by_name, join) = (["--tls-auth-clients-user", "CN"], ["--join", &invitation]);
+    cluster.start(0, &[&tls[..], &by_name].concat());
+    let (_, log) = cluster.try_start(1, &[&tls[..], &join].concat()).unwrap_err();
+    assert!(log.contains("lacks `tls-auth-clients-user CN`"), "{log}");
+    cluster.start(1, &[&tls[..], &by_name, &join].concat());
+}
+
+#[test]
 fn a_server_certificate_made_by_openssl_is_accepted() {
     let files = openssl_cert("server");
     let server = Server::start(&flags("yes", &files));
