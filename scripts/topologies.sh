@@ -30,7 +30,7 @@ for topology; do
     skipped=()
     [[ $topology != *grown ]] || mapfile -t skipped < <(sed '/^#/d' scripts/grown-differences.txt)
     case $topology-$extent in
-        follower-part) CORERING_TEST_ROLE=follower run {blocking,locks,pubsub,revocation,scripts,tracking,transactions,tx,watch}:: services::commands:: ordering::a_last ;;
+        follower-part) CORERING_TEST_ROLE=follower run {blocking,locks,pubsub,revocation,scripts,tracking,transactions,tx,watch}:: services::commands:: ordering::a_last tls::a_certificate_of ;;
         follower-whole) CORERING_TEST_ROLE=follower run ;;
         paxos-part) CORERING_TEST_CONSENSUS=paxos CORERING_TEST_ROLE=follower run {cluster_failover,locks,transactions,tx}:: ;;
         paxos-whole) CORERING_TEST_CONSENSUS=paxos CORERING_TEST_ROLE=follower run ;;

@@ -61,6 +61,12 @@ impl CommandError {
         CommandError::bytes(text.into().into_bytes())
     }
 
+    /// An engine's error that a group has passed on as text. A full disk keeps its code, and others get `prefix`.
+    pub fn from_group(prefix: &str, message: &str) -> CommandError {
+        let prefix = if message.starts_with("no space left for ") { "MISCONF" } else { prefix };
+        CommandError::text(format!("{prefix} {message}"))
+    }
+
     pub fn bytes(text: Vec<u8>) -> CommandError {
         CommandError { text: Cow::Owned(text), cause: None }
     }

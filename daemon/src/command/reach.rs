@@ -181,13 +181,20 @@ pub fn admit_to_script(client: &Client, entry: &CommandEntry, request: Request<'
     }
 }
 
-/// The lock sessions that a command may act for: those that it names, and the connection's.
+/// The lock sessions that a command may act for: those that it names, or else the connection's.
+/// A group stores each, which a full disk refuses.
 pub fn lock_sessions(entry: &CommandEntry, request: Request<'_>, current: Option<SessionKey>) -> Vec<SessionKey> {
     let (entry, request) = guard::inner_command(entry, request).unwrap_or((entry, request));
-    if !entry.full_name.starts_with("lock.") && !matches!(entry.command.name, "key.put" | "key.seq") {
+    if !matches!(
+        entry.command.name,
+        "lock.acquire" | "lock.release" | "lock.renew" | "lock.downgrade" | "key.put" | "key.seq"
+    ) {
         return Vec::new();
     }
     let options = (2..request.len()).filter(|at| request.arg(*at).eq_ignore_ascii_case(b"session"));
     let named = options.filter_map(|at| sessions::parse_session_key(request.get(at + 1)?, request.get(at + 2)?).ok());
-    named.chain(current).collect()
+    let mut keys = Vec::from_iter(named);
+    // A group can tell a wrong secret from an ended session only once it has the right one.
+    keys.extend(current.filter(|current| keys.iter().all(|key| key.id == current.id)));
+    keys
 }

@@ -7,6 +7,7 @@ pub mod forwarding;
 pub mod handle;
 mod key_queries;
 mod lock_binding;
+mod lock_owners;
 pub mod lock_sessions;
 pub mod mailbox;
 pub mod master_names;

@@ -100,6 +100,8 @@ pub struct Shared {
     pub services: Arc<KeyspaceServices>,
     pub engine: Engine,
     is_follower: bool,
+    /// The monotonic time at which this node became the root group's leader.
+    pub leads_since: Option<Duration>,
     /// Set if the engine is that of a data group's leader.
     pub group: Option<Arc<Leader>>,
     pub lock_sessions: Arc<LockSessions>,
@@ -232,6 +234,7 @@ impl Shared {
             services,
             engine,
             is_follower: server.cluster.is_some(),
+            leads_since: None,
             group: None,
             lock_sessions: Arc::default(),
             pauses: Pauses::default(),
@@ -252,7 +255,8 @@ impl Shared {
     /// Returns the state for a term in which this node leads.
     pub fn for_leader(&self, engine: Engine) -> Shared {
         let shared = Shared::with_engine(Arc::clone(&self.server), self.services.for_new_engine(), engine);
-        Shared { is_follower: false, ..shared }
+        let leads_since = Some(Duration::from_millis(shared.services.monotonic_ms()));
+        Shared { is_follower: false, leads_since, ..shared }
     }
 
     /// Returns the state for a data group that this node leads. Subscribers are at the root group.

@@ -62,9 +62,9 @@ impl ServerThread {
         self.bound.borrow_mut().insert((key.id, client), key);
     }
 
-    /// The key of a live session that this connection owns.
+    /// The key of a session that this connection owns, until its end is committed.
     pub fn owned_session(&self, id: SessionId, client: u64) -> Option<SessionKey> {
-        self.bound.borrow().get(&(id, client)).copied().filter(|_| self.shared.lock_sessions.is_owner(id, client))
+        self.bound.borrow().get(&(id, client)).copied()
     }
 
     /// Stops keeping a session alive, because another thread takes over. Returns `None` if the
@@ -73,20 +73,23 @@ impl ServerThread {
         self.bound.borrow_mut().remove(&(id, client))
     }
 
+    pub(super) fn now(&self) -> Duration {
+        Duration::from_millis(self.shared.services.monotonic_ms())
+    }
+
     /// Called when a session's connection closes. The session ends after `grace`, unless another
-    /// client adopts it.
+    /// connection keeps it for longer, or a client adopts it.
     pub fn unbind(self: &Rc<Self>, id: SessionId, client: u64, grace: Duration) {
         self.bound.borrow_mut().remove(&(id, client));
-        if !self.shared.lock_sessions.disown(id, client) || self.shared.services.is_stopping() {
-            return;
-        }
-        let number = self.shared.lock_sessions.orphan(id);
+        let timer = self.shared.lock_sessions.owners.lock().disown(id, client, self.now().saturating_add(grace));
+        let Some(timer) = timer.filter(|_| !self.shared.services.is_stopping()) else { return };
+        let grace = timer.due.saturating_sub(self.now());
         let thread = Rc::clone(self);
         let end = async move {
             if !grace.is_zero() {
                 thread.executor.sleep(grace).await;
             }
-            if thread.shared.lock_sessions.take_orphan(id, number) && !thread.shared.services.is_stopping() {
+            if thread.shared.lock_sessions.owners.lock().expire(id, timer) && !thread.shared.services.is_stopping() {
                 // The session may have ended already.
                 let _ = thread.client.kill_session(id).await;
             }
@@ -95,7 +98,9 @@ impl ServerThread {
     }
 
     pub fn keep_bound_alive(&self) {
-        // Sessions that have ended are dropped.
-        self.bound.borrow_mut().retain(|_, key| self.client.keep_alive(*key).is_ok());
+        // A session that has expired at a paused leader may be live at the next one, which needs its binding.
+        self.bound
+            .borrow_mut()
+            .retain(|_, key| self.client.keep_alive(*key).is_ok() || self.client.has_session(key.id));
     }
 }

@@ -22,6 +22,13 @@ fn leader_and_follower(cluster: &Cluster) -> (usize, usize) {
     (leader, (leader + 1) % NODES)
 }
 
+/// Acquires `door` in a new bound session. Returns the command that binds that on another connection.
+fn acquire_door(client: &mut Client, ttl_ms: u64) -> String {
+    let key = crate::dumps::flat(&client.cmd(&format!("SESSION.OPEN TTL {ttl_ms} BIND 0")));
+    assert!(client.cmd("LOCK.ACQUIRE door").as_array().is_some());
+    format!("SESSION.USE {key} BIND 0")
+}
+
 fn next(client: &mut Client) -> String {
     String::from_utf8_lossy(&client.raw_reply().unwrap()).replace("\r\n", " ")
 }
@@ -244,9 +251,7 @@ fn a_connection_of_a_silent_node_does_not_take_its_session_back() {
     let cluster = Cluster::new(&["--failover", "2000"]);
     let (leader, follower) = leader_and_follower(&cluster);
     let (mut old, mut new) = (connect(&cluster, follower, &["HELLO 3"]), connect(&cluster, leader, &[]));
-    let key = old.cmd("SESSION.OPEN TTL 600000 BIND 0");
-    let [id, secret] = [0, 1].map(|at| crate::dumps::flat(&key.as_array().unwrap()[at]));
-    old.cmd("LOCK.ACQUIRE door");
+    let bind = acquire_door(&mut old, 600_000);
     old.send_raw(b"SUBSCRIBE probe\r\n").unwrap();
     let subscribers = |count| {
         let mut client = connect(&cluster, leader, &[]);
@@ -256,7 +261,7 @@ fn a_connection_of_a_silent_node_does_not_take_its_session_back() {
     let node = cluster.nodes[follower].as_ref().unwrap();
     node.signal("STOP");
     subscribers(0);
-    new.ok(&format!("SESSION.USE {id} {secret} BIND 0"));
+    new.ok(&bind);
     node.signal("CONT");
     subscribers(1);
     drop(old);
@@ -265,6 +270,69 @@ fn a_connection_of_a_silent_node_does_not_take_its_session_back() {
     assert_contains(crate::dumps::flat(&rival.cmd("LOCK.ACQUIRE door WAIT 300")), "LOCKTIMEOUT");
     drop(new);
     assert!(rival.cmd("LOCK.ACQUIRE door WAIT 20000").as_array().is_some());
+}
+
+#[test]
+fn a_given_up_bind_does_not_end_a_session_whose_holder_is_cut_off() {
+    for leader in [0, 1] {
+        let cluster = Cluster::new(&["--failover", "20000"]);
+        let mut holder = connect(&cluster, 2, &["HELLO 3"]);
+        let bind = acquire_door(&mut holder, 600_000);
+        holder.send_raw(b"SUBSCRIBE probe\r\n").unwrap();
+        next(&mut holder);
+        let node = cluster.nodes[2].as_ref().unwrap();
+        node.signal("STOP");
+        // Node 0 sees the holder's link end. Node 1 has never seen the holder.
+        cluster.move_leader_to(leader);
+        let mut rival = connect(&cluster, leader, &["SESSION.OPEN BIND 0"]);
+        until("the holder is cut off", || rival.integer("PUBLISH probe x") == 0);
+        drop(connect(&cluster, leader, &[&bind, "SESSION.OPEN TTL 600000 BIND 0", "LOCK.ACQUIRE closed"]));
+        // A session that was opened at this leader waits for nobody.
+        assert!(rival.cmd("LOCK.ACQUIRE closed WAIT 10000").as_array().is_some());
+        assert_contains(crate::dumps::flat(&rival.cmd("LOCK.ACQUIRE door WAIT 300")), "LOCKTIMEOUT");
+        node.signal("CONT");
+        until("the holder is back", || rival.integer("PUBLISH probe x") == 1);
+        assert_contains(crate::dumps::flat(&rival.cmd("LOCK.ACQUIRE door")), "LOCKED");
+        if leader == 0 {
+            // The wait for its return, of a minute, is over.
+            drop(holder);
+            assert!(rival.cmd("LOCK.ACQUIRE door WAIT 20000").as_array().is_some());
+        }
+    }
+}
+
+#[test]
+fn a_new_leader_waits_for_the_bound_connections_of_the_former_one() {
+    let mut cluster = Cluster::new(&[]);
+    let (leader, follower) = leader_and_follower(&cluster);
+    let mut holder = connect(&cluster, leader, &[]);
+    let bind = acquire_door(&mut holder, 600_000);
+    let paused = cluster.nodes[leader].take().unwrap();
+    let started = Instant::now();
+    paused.signal("STOP");
+    until("another node leads", || cluster.leader() != leader);
+    drop(connect(&cluster, follower, &[&bind]));
+    connect(&cluster, follower, &["SESSION.OPEN BIND 0", "LOCK.ACQUIRE door WAIT 20000"]);
+    assert!(started.elapsed() > Duration::from_secs(5), "{:?}", started.elapsed());
+}
+
+#[test]
+fn a_binding_survives_the_expiry_of_its_session_at_a_paused_leader() {
+    let mut cluster = Cluster::new(&["--failover", "2000"]);
+    let (leader, follower) = leader_and_follower(&cluster);
+    let mut holder = connect(&cluster, leader, &[]);
+    let bind = acquire_door(&mut holder, 5000);
+    let second = connect(&cluster, follower, &[&bind]);
+    let paused = cluster.nodes[leader].take().unwrap();
+    paused.signal("STOP");
+    std::thread::sleep(Duration::from_millis(5500));
+    until("another node leads", || cluster.leader() != leader);
+    paused.signal("CONT");
+    holder.ok("SET reaches leader");
+    drop(second);
+    let mut rival = connect(&cluster, follower, &["SESSION.OPEN BIND 0"]);
+    // This outlasts the new leader's wait for other connections.
+    assert_contains(crate::dumps::flat(&rival.cmd("LOCK.ACQUIRE door WAIT 6500")), "LOCKTIMEOUT");
 }
 
 #[test]

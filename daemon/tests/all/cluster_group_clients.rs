@@ -166,6 +166,31 @@ fn watches_tracking_services_and_cursors_go_on_while_the_cluster_grows() {
     check_cache_limit(&mut client);
 }
 
+#[test]
+fn lost_locks_are_pushed_from_groups_that_a_connection_has_not_used() {
+    let cluster = one_node();
+    let port = cluster.port(0);
+    let mut idle = connect(port, &["HELLO 3"]);
+    let key = text(&idle.cmd("SESSION.OPEN TTL 600000"));
+    let expected = TAGS.map(|tag| {
+        let grant = text(&idle.cmd(&format!("LOCK.ACQUIRE {tag}")));
+        format!("lock-lost {tag} {}", grant.split(' ').next().unwrap())
+    });
+    grow(&cluster);
+    let mut first = connect(port, &[]);
+    let other_key = text(&first.cmd("SESSION.OPEN TTL 600000"));
+    let other_expected = TAGS.map(|tag| {
+        let grant = text(&first.cmd(&format!("LOCK.ACQUIRE {{{tag}}}2")));
+        format!("lock-lost {{{tag}}}2 {}", grant.split(' ').next().unwrap())
+    });
+    let second = connect(port, &["HELLO 3", &format!("SESSION.USE {other_key}")]);
+    for (mut client, key, expected) in [(idle, key, expected), (second, other_key, other_expected)] {
+        first.ok(&format!("SESSION.KILL {}", key.split(' ').next().unwrap()));
+        assert_eq!(BTreeSet::from(TAGS.map(|_| next(&mut client))), BTreeSet::from(expected));
+        assert_eq!(messages(&mut client), [""; 0]);
+    }
+}
+
 fn check_cache_limit(client: &mut Client) {
     client.ok("SELECT 1");
     (0..100).for_each(|number| client.ok(&format!("SET {number} {}", "x".repeat(3000))));
@@ -191,14 +216,14 @@ fn watches_at_every_node_go_on_through_growth_and_the_loss_of_a_node() {
         cluster.nodes[2].take().unwrap().kill();
     });
     watchers.iter_mut().for_each(|watcher| check_counts(watcher, count));
-    for check in [check_tracking, check_blocking, check_deadlock, check_pause, check_values] {
+    for check in [check_tracking, check_blocking, check_deadlock, check_pause, check_values, check_long_value] {
         connect(cluster.port(1), &["FLUSHALL"]);
         check(cluster.port(1));
     }
 }
 
 #[test]
-fn tracking_blocking_locks_pauses_and_long_values_span_groups() {
+fn tracking_blocking_locks_pauses_and_copies_span_groups() {
     let cluster = one_node();
     grow(&cluster);
     for check in [check_watch_ends, check_tracking, check_blocking, check_deadlock, check_pause, check_values] {
@@ -321,11 +346,15 @@ fn check_pause(port: u16) {
     assert_eq!(writers.each_mut().map(next), ["OK"; 2]);
 }
 
-fn check_values(port: u16) {
+pub fn check_long_value(port: u16) {
     let (mut client, mut value) = (connect(port, &[]), vec![0; 17 << 20]);
     fastrand::Rng::with_seed(0).fill(&mut value);
     assert_eq!(text(&client.call(&[&b"MSET"[..], b"a", b"1", b"b", &value])), "OK");
     assert!(client.cmd("MGET a b") == Value::Array(vec![Value::Bulk(b"1".to_vec()), Value::Bulk(value)]));
+}
+
+fn check_values(port: u16) {
+    let mut client = connect(port, &["MSET a 1 b 2"]);
     expect(
         &mut client,
         "

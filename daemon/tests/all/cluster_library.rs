@@ -344,11 +344,23 @@ fn prepared_transactions_snapshots_and_permissions_span_groups() {
     });
     assert_eq!(Vec::from_iter(values), b"456789");
     assert_eq!(watch_counters(&db, Some(CommitTs(1))).err().unwrap().status, CORERING_ERROR_COMPACTED);
+}
 
-    // It takes several frames each way.
+#[test]
+fn values_of_several_frames_span_groups() {
+    // A call between groups has three failover timeouts, and an unoptimised node needs seconds for these.
+    let mut cluster = Cluster::unstarted(&["--groups-per-node", "0", "--failover", "4000"]);
+    cluster.start(0, &[]);
+    cluster.invitation("start");
+    for step in [&["grow"][..], &["split", "0"]] {
+        admin(&cluster, step);
+    }
+    crate::cluster_group_clients::check_long_value(cluster.port(0));
+
+    let db = connect(&cluster, "", ReadLevel::Strong);
     let (large, tx) = (b"0123456".repeat(2_500_000), db.begin(Default::default()).unwrap());
-    tx.put(MAIN, b"b", b"").and_then(|()| tx.put(MAIN, b"c", &large)).unwrap();
-    assert!(tx.get(MAIN, b"c").unwrap().unwrap().bytes == large);
+    tx.put(MAIN, b"b", b"").and_then(|()| tx.put(MAIN, b"a", &large)).unwrap();
+    assert!(tx.get(MAIN, b"a").unwrap().unwrap().bytes == large);
 }
 
 #[test]

@@ -139,6 +139,8 @@ fn a_group_without_a_leader_is_named_and_keeps_no_other_busy() {
         [("SET b 1 => OK", "2"), ("EVAL return(redis.call('del','b')) 1 b => 1", "UNKNOWN|CLUSTERDOWN")]
     {
         let mut client = Client::connect(cluster.port(0));
+        // For `lock-lost`, it listens to all groups.
+        assert!(!client.cmd("HELLO 3").is_error() && !client.cmd("SESSION.OPEN").is_error());
         expect(&mut client, write);
         let waited = text(&client.cmd("WAIT 2 0"));
         assert!(reply.split('|').any(|start| waited.starts_with(start)), "{waited}");

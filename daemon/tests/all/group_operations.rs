@@ -367,6 +367,16 @@ fn replicas_and_root_votes_follow_zones_and_leave_a_node_that_has_lost_its_disk(
     tool(0, &["check"], &[&cluster.dir(2)]);
 }
 
+fn grown_on(disk: &SmallDisk) -> Cluster {
+    let cluster = first_node(&[], &["--groups-per-node", "2"], |cluster| {
+        std::fs::create_dir(disk.path().join("data")).unwrap();
+        std::os::unix::fs::symlink(disk.path().join("data"), cluster.dir(0)).unwrap();
+    });
+    admin(&cluster, &["grow"]);
+    admin(&cluster, &["balance"]);
+    cluster
+}
+
 #[test]
 #[ignore = "slow; `make soak` runs it"]
 fn groups_on_a_full_disk_refuse_writes_and_splits_and_then_recover() {
@@ -374,13 +384,8 @@ fn groups_on_a_full_disk_refuse_writes_and_splits_and_then_recover() {
     else {
         return;
     };
-    let mut cluster = first_node(&[], &["--groups-per-node", "2"], |cluster| {
-        std::fs::create_dir(disk.path().join("data")).unwrap();
-        std::os::unix::fs::symlink(disk.path().join("data"), cluster.dir(0)).unwrap();
-    });
-    for step in [&["grow"][..], &["balance"], &["split", "0"]] {
-        admin(&cluster, step);
-    }
+    let mut cluster = grown_on(&disk);
+    admin(&cluster, &["split", "0"]);
     assert!(!status(&cluster).contains("is full"));
     let (mut client, mut stored) = (Client::connect(cluster.port(0)), 0);
     // A refusal may be temporary: a memtable flush frees log space.
@@ -404,6 +409,28 @@ fn groups_on_a_full_disk_refuse_writes_and_splits_and_then_recover() {
     (0..stored / 4).for_each(|number| until("writes resume", || !set_random(&mut client, number).is_error()));
     until("the alert ends", || !client.cmd("SET a x").is_error() && metric(&cluster, "refuses_writes") < 1.0);
     assert!(admin(&cluster, &["balance"]).contains("with 4 groups"));
+}
+
+#[test]
+fn locks_are_read_and_released_on_a_full_disk_by_a_session_that_is_new_to_their_group() {
+    let Some(disk) = SmallDisk::create("locks_on_a_full_disk", &DiskSpec { tmpfs_mib: 150, ext4_mib: 128, mkfs: &[] })
+    else {
+        return;
+    };
+    let cluster = grown_on(&disk);
+    let (mut holder, mut other) = (Client::connect(cluster.port(0)), Client::connect(cluster.port(0)));
+    let session = Vec::from_iter(holder.cmd("SESSION.OPEN TTL 300000").as_array().unwrap().iter().map(text)).join(" ");
+    assert!(!holder.cmd("LOCK.ACQUIRE l").is_error() && !other.cmd("SESSION.OPEN TTL 300000").is_error());
+    assert!(std::fs::write(disk.path().join("filler"), vec![1; 150 << 20]).is_err());
+    until("writes are refused", || holder.cmd("SET l x").is_error());
+    for command in ["LOCK.INFO l", "LOCK.LIST", "LOCK.SCAN 0", &format!("LOCK.RELEASE l SESSION {session}")] {
+        let reply = other.cmd(command);
+        assert!(!reply.is_error(), "{command}: {}", text(&reply));
+    }
+    for command in ["LOCK.ACQUIRE l", "KEY.PUT l x"] {
+        let reply = text(&other.cmd(command));
+        assert!(reply.starts_with("MISCONF no space left"), "{command}: {reply}");
+    }
 }
 
 #[test]

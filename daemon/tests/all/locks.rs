@@ -156,6 +156,12 @@ fn a_bound_session_ends_with_its_connection_unless_it_is_taken_over() {
     let mut client = server.client();
     open_session(&mut client, "TTL 600000 BIND 0");
     acquire(&mut client, "l");
+    // The connection forgets only the sessions that have ended.
+    for _ in 0..10 {
+        let (id, secret) = open_session(&mut client, "BIND 0");
+        client.ok(&format!("SESSION.CLOSE {id} {secret}"));
+    }
+    assert_eq!(info_len(&mut other, "l", "holders"), 1);
     other.send(&["LOCK.ACQUIRE", "l", "BLOCK"]).unwrap();
     drop(client);
     grant(&other.reply().unwrap());
@@ -177,12 +183,15 @@ fn a_bound_session_ends_with_its_connection_unless_it_is_taken_over() {
         other.ok(&format!("SESSION.CLOSE {id} {secret}"));
         server.assert_soon_if_grown("its lock is free", || info_len(&mut other, command, "holders") == 0);
     }
-    // The session follows the connection that bound it last, on any shard's thread.
-    for _ in 0..4 {
+    // The session lasts until all connections that bound it have closed, in any order and on any thread.
+    for round in 0..8 {
         let (mut first, mut second) = (server.client(), server.client());
         let (id, secret) = open_session(&mut first, "TTL 600000 BIND 0");
         acquire(&mut first, "moved");
         second.ok(&format!("SESSION.USE {id} {secret} BIND 0"));
+        if round >= 4 {
+            std::mem::swap(&mut first, &mut second);
+        }
         drop(first);
         std::thread::sleep(Duration::from_millis(100));
         assert_eq!(second.integer("LOCK.RELEASE moved"), 0);

@@ -229,8 +229,9 @@ fn a_lagging_watcher_gets_a_version_to_resume_from() {
         assert!(nth_integer(&shown, 1) > last);
         last = nth_integer(&shown, 1);
         seen += 1;
+        assert!(seen < 400, "the watch has not lagged");
     };
-    assert!(seen < 400 && resume >= last);
+    assert!(resume >= last);
     slow.integer("KEY.UNWATCH");
     slow.cmd(&format!("KEY.WATCH k FROM {resume} LIMIT 1000000000"));
     for _ in seen..400 {

@@ -329,6 +329,11 @@ impl Client {
         }
     }
 
+    /// Whether the session is live, or its end is not committed yet. Until then it can survive a failover.
+    pub fn has_session(&self, id: SessionId) -> bool {
+        self.shared.sessions.contains(id)
+    }
+
     /// Returns the number of sessions.
     pub fn session_count(&self) -> usize {
         self.shared.sessions.count()

@@ -44,11 +44,12 @@ pub const COMMANDS: &[Command] = &[
             expires after this time without a keepalive (default 30 s). `LABEL`: a text that is shown with its locks. `BIND`: the \
             server keeps the session alive while this connection is open, and ends it this long after the connection closes, unless \
             `SESSION.USE` or `SESSION.KEEPALIVE` arrives first. A bound session needs a TTL of at least 2 s, which limits that time, and \
-            applies again after a server restart."),
+            replaces it after a restart, or if the leader changes after the close."),
     write_row("session.use", -3, FAST, Handler::Async(use_session))
         .usage("<id> <secret> [BIND grace-ms]")
         .summary("Keeps a session alive and uses it for the lock commands of this connection.")
-        .details("Lets a connection continue the session of another one, for example after a reconnect. `BIND` works as in `SESSION.OPEN`."),
+        .details("Lets a connection continue the session of another one, for example after a reconnect. `BIND` works as in \
+            `SESSION.OPEN`. A session that is bound to several connections lasts until all have closed."),
     write_row("session.keepalive", 3, FAST, Handler::Async(keepalive))
         .usage("<id> <secret>")
         .summary("Restarts the TTL of a session.")
@@ -134,7 +135,7 @@ fn open<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
         let key = session.client().create_session(new).await?;
         session.use_lock_session(key);
         if let Some(grace) = grace {
-            session.bind_lock_session(key, grace);
+            session.bind_new_lock_session(key, grace);
         }
         let mut reply = session.reply();
         reply.array(2);
@@ -159,7 +160,7 @@ fn use_session<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFutur
             let info = session.client().session(key.id);
             check_bound_ttl(info.map_or(Duration::ZERO, |info| Duration::from_millis(info.ttl_ms)))?;
         }
-        session.lock_sessions().adopt(key.id);
+        session.lock_sessions().owners.lock().adopt(key.id);
         session.use_lock_session(key);
         if let Some(grace) = grace {
             session.bind_lock_session(key, grace);
@@ -173,7 +174,7 @@ fn keepalive<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<
     Box::pin(async move {
         let key = parse_session_key(request.arg(1), request.arg(2))?;
         session.client().keep_alive(key)?;
-        session.lock_sessions().adopt(key.id);
+        session.lock_sessions().owners.lock().adopt(key.id);
         session.reply().ok();
         Ok(())
     })

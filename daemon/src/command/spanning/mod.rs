@@ -49,7 +49,7 @@ fn command_error(error: CallError) -> CommandError {
         CallError::Conflict => CONFLICT,
         CallError::Unavailable => UNAVAILABLE,
         CallError::Failed(text) if text.starts_with(char::is_uppercase) => CommandError::text(text),
-        CallError::Failed(text) => CommandError::text(format!("ERR {text}")),
+        CallError::Failed(text) => CommandError::from_group("ERR", &text),
     }
 }
 

@@ -68,7 +68,7 @@ impl Session {
 
     async fn inherit(&mut self, Inherited { lock_session, last_watch_id, tracking, is_monitor }: Inherited) {
         self.stop_using_lock_session();
-        lock_session.into_iter().for_each(|key| self.use_lock_session(key));
+        lock_session.into_iter().for_each(|key| self.resume_lock_session(key));
         self.watches.last_id = last_watch_id;
         if is_monitor {
             self.start_monitor();

@@ -9,3 +9,10 @@ pub mod link;
 pub mod state;
 pub mod unsynced;
 pub mod wire;
+
+use std::time::Duration;
+
+/// How long a request waits for a leader, and a leader for a bound connection that it cannot see.
+pub fn leader_wait(failover: Duration) -> Duration {
+    (3 * failover).max(Duration::from_secs(5))
+}

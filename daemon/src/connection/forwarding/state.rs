@@ -207,13 +207,9 @@ impl Session {
 
     /// At a leader: resumes what the session did at an earlier one.
     pub async fn restore(&mut self, state: LeaderState) {
-        if let Some(key) = state.lock_session {
-            self.use_lock_session(key);
-            self.shared().lock_sessions.notify_undelivered(key.id);
-        }
+        state.lock_session.into_iter().for_each(|key| self.resume_lock_session(key));
         for BoundSession { key, grace_ms } in state.bound {
-            self.shared().lock_sessions.resume(key.id, self.info().id);
-            self.keep_lock_session(key, Duration::from_millis(grace_ms));
+            self.rebind_lock_session(key, Duration::from_millis(grace_ms));
         }
         self.transactions().set_lost(state.transactions);
         self.watches.last_id = state.last_watch_id;
@@ -245,11 +241,6 @@ impl Session {
             Protocol::Resp2 => return,
         };
         self.info().mailbox.put(form.write(&[]).into());
-    }
-
-    /// Keeps bound lock sessions for this much longer after the session has ended.
-    pub fn extend_grace(&mut self, time: Duration) {
-        self.bound.iter_mut().for_each(|(_, grace)| *grace = grace.saturating_add(time));
     }
 
     pub fn thread(&self) -> &Rc<ServerThread> {

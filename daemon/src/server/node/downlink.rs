@@ -193,7 +193,7 @@ impl Downlink {
             return channel.send(Kind::Close, &client.is_killed());
         }
         // The node may come back on another link.
-        session.extend_grace(self.thread.leader_wait());
+        session.await_return(self.thread.leader_wait());
         if client.is_subscriber() {
             while self.leader.shared.has_running_batches() && !client.is_killed() {
                 self.thread.sleep(POLL_INTERVAL).await;

@@ -1,14 +1,14 @@
-//! CLIENT TRACKING and MONITOR over groups. The session at the root group has the settings, and
-//! those at the data groups inherit them.
+//! CLIENT TRACKING, MONITOR and `lock-lost` over groups. The session at the root group has the
+//! settings, and those at the data groups inherit them.
 //!
-//! Guards: a group tracks a client before it runs the client's next read. With BCAST or MONITOR, the
-//! client has a session in every group, also in the child of a split.
+//! Guards: a group tracks a client before it runs the client's next read. With BCAST, MONITOR, or
+//! a lock session in RESP3, the client has a session in every group, also in the child of a split.
 
 use std::time::Instant;
 
 use corering_engine::slots::SLOTS;
 use corering_groups::GroupId;
-use corering_resp::Request;
+use corering_resp::{Protocol, Request};
 
 use super::router::Routing;
 
@@ -17,6 +17,7 @@ impl Routing<'_> {
     pub async fn catch_up(&mut self) {
         let inherited = self.root.inherited(self.session);
         self.router.broadcasts = inherited.tracking.as_ref().is_some_and(|mode| mode.broadcasts);
+        let hears_lost_locks = inherited.lock_session.is_some() && self.session.protocol() == Protocol::Resp3;
         let mut groups = Vec::from_iter(self.router.forwarders.all.keys().copied());
         loop {
             for group in groups {
@@ -25,7 +26,7 @@ impl Routing<'_> {
                 forwarder.catch_up(self.session).await;
                 forwarder.standing.redirected.drain(..).for_each(|keys| self.root.redirect(self.session, keys));
             }
-            groups = if self.router.broadcasts { self.known_groups() } else { Vec::new() };
+            groups = if self.router.broadcasts || hears_lost_locks { self.known_groups() } else { Vec::new() };
             groups.retain(|it| !self.router.forwarders.all.contains_key(it) && self.router.running != Some(*it));
             if groups.is_empty() {
                 break;
@@ -67,7 +68,9 @@ impl Routing<'_> {
     /// Passes on the messages that the groups have for the client at this moment.
     pub async fn take_messages(&mut self) {
         let router = &mut *self.router;
-        for forwarder in router.forwarders.all.values_mut().chain(router.listeners.sessions.all.values_mut()) {
+        let awaited =
+            router.forwarders.all.iter_mut().filter(|(group, it)| it.tracks() || router.used.known.contains(group));
+        for forwarder in awaited.map(|(_, it)| it).chain(router.listeners.sessions.all.values_mut()) {
             if forwarder.state().is_active() {
                 forwarder.take_messages(self.session).await;
             }

@@ -86,7 +86,7 @@ pub async fn serve(
             && let Some(to) = connection::prepare_migration(&server, session, &decoder).await
         {
             let mut state = this.session.detach();
-            (state.unsynced, state.used_groups) = (this.forwarder.unsynced, this.router.used_groups());
+            (state.unsynced, state.used_groups) = (this.forwarder.unsynced, this.router.used.clone());
             return Some((to, state));
         }
         let on_wake = async |session: &mut Session| {
@@ -98,7 +98,7 @@ pub async fn serve(
             break;
         }
         session.refresh_settings();
-        session.authenticate_by_certificate();
+        forwarder.may_have_new_context |= session.authenticate_by_certificate();
         this.run_input(&connection, &mut decoder).await;
         this.session.interrupt_timing();
         this.forwarder.catch_up(&mut this.session).await;

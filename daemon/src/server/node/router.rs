@@ -41,8 +41,8 @@ pub struct Router {
     pub(super) broadcasts: bool,
     /// CLIENT CACHING applies to the next command.
     pub(super) has_caching: bool,
-    /// Besides those of `forwarders`.
-    used: UsedGroups,
+    /// The groups that have got its commands. `forwarders` also has those that only send it messages.
+    pub(super) used: UsedGroups,
 }
 
 pub(super) struct Forwarders {
@@ -116,12 +116,6 @@ impl Router {
         }
     }
 
-    pub fn used_groups(&self) -> UsedGroups {
-        let mut used = self.used.clone();
-        used.known.extend(self.forwarders.all.keys());
-        used
-    }
-
     /// Below `sync`, WAIT needs to know which leaders have acknowledged the connection's writes.
     pub fn is_stateless(&self, session: &Session) -> bool {
         self.listeners.is_unused()
@@ -131,7 +125,7 @@ impl Router {
     }
 
     pub fn reset(&mut self) {
-        let fresh = Router::new(Rc::clone(&self.forwarders.server), self.used_groups());
+        let fresh = Router::new(Rc::clone(&self.forwarders.server), self.used.clone());
         for (group, old) in std::mem::replace(self, fresh).forwarders.all {
             if !old.unsynced.is_empty() {
                 self.forwarders.get_or_create(&old.thread, group, |new| new.unsynced = old.unsynced);
@@ -293,6 +287,7 @@ impl Routing<'_> {
             }
             return refused;
         }
+        self.router.used.known.insert(group);
         self.forwarder(group);
         let mut own = self.router.forwarders.all.remove(&group).expect("it was just created");
         (own.batch, own.waiting_since, self.router.running) = (batch, self.root.waiting_since, Some(group));

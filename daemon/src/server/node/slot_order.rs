@@ -41,6 +41,7 @@ impl Routing<'_> {
         }
         let mut readers = BTreeMap::<GroupId, ReplyReader>::new();
         for (group, part) in parts {
+            self.router.used.known.insert(group);
             let forwarder = self.forwarder(group);
             (forwarder.batch, forwarder.captured) = (part, Some(Vec::new()));
             self.fetch(group, 0, readers.entry(group).or_default()).await;

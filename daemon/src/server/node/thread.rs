@@ -31,8 +31,6 @@ use crate::server::shard::ShardServer;
 use crate::server::sockets::Sockets;
 use crate::server::threads::ServingThreads;
 
-/// How long a request waits for a leader, unless elections are configured to take longer.
-const LEADER_WAIT: Duration = Duration::from_secs(5);
 /// How long a new leader waits for the other nodes to restore their subscriptions.
 const SUBSCRIBER_WAIT: Duration = Duration::from_millis(500);
 /// Client ids start at the node's number times this, so they are unique in the cluster.
@@ -291,7 +289,7 @@ impl NodeThread {
     }
 
     pub fn leader_wait(&self) -> Duration {
-        LEADER_WAIT.max(3 * self.node.failover)
+        crate::connection::forwarding::leader_wait(self.node.failover)
     }
 
     /// Takes a lane, and returns the id of its next batch.

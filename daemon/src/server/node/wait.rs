@@ -66,7 +66,7 @@ impl Routing<'_> {
     }
 
     async fn lowest_counts(&mut self, request: Request<'_>) -> Result<Vec<i64>, CommandError> {
-        let (UsedGroups { mut known, may_be_any }, mut slot) = (self.router.used_groups(), 0);
+        let (UsedGroups { mut known, may_be_any }, mut slot) = (self.router.used.clone(), 0);
         while may_be_any && slot < SLOTS {
             let slots = self.range_of(slot).await?;
             known.insert(GroupId::of(slots));

@@ -26,7 +26,9 @@ pub struct Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{}", self.logs());
+            // Running nodes print their own.
+            let stopped = (0..self.nodes.len()).filter(|index| self.nodes[*index].is_none());
+            stopped.for_each(|index| eprintln!("{}", self.log_tail(index)));
         }
     }
 }
@@ -118,13 +120,13 @@ impl Cluster {
 
     /// Returns the tail of each node's log.
     pub fn logs(&self) -> String {
-        let end = |index: usize| {
-            let log = self.dir(index).with_extension("log");
-            let text = std::fs::read_to_string(log).unwrap_or_default();
-            let lines: Vec<&str> = text.lines().rev().take(20).collect();
-            format!("node {index}:\n{}\n", lines.into_iter().rev().collect::<Vec<_>>().join("\n"))
-        };
-        (0..NODES).map(end).collect()
+        (0..NODES).map(|index| self.log_tail(index)).collect()
+    }
+
+    fn log_tail(&self, index: usize) -> String {
+        let text = std::fs::read_to_string(self.dir(index).with_extension("log")).unwrap_or_default();
+        let lines: Vec<&str> = text.lines().rev().take(20).collect();
+        format!("node {index}:\n{}\n", lines.into_iter().rev().collect::<Vec<_>>().join("\n"))
     }
 
     pub fn port(&self, index: usize) -> u16 {

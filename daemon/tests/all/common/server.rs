@@ -235,6 +235,15 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            let log = self.log_text();
+            let lines = Vec::from_iter(log.lines());
+            eprintln!(
+                "the end of the log of port {}:\n{}",
+                self.port,
+                lines[lines.len().saturating_sub(30)..].join("\n")
+            );
+        }
         self.kill();
     }
 }
