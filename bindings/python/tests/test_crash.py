@@ -83,15 +83,20 @@ asyncio.run(pipeline())
 def write_and_kill(path: Path, level: str, round_: int) -> list[bytes]:
     writer = subprocess.Popen([sys.executable, "-c", WRITER, str(path), level, str(round_)], stdout=subprocess.PIPE)
     assert writer.stdout is not None
-    first = writer.stdout.readline()
+    first, silent = bytearray(), {b"put", b"{batch", b"tx", b"async"}
+    deadline = time.monotonic() + 60
+    while silent and time.monotonic() < deadline and (line := writer.stdout.readline()):
+        first += line
+        silent.discard(line.split(b"-")[0])
     time.sleep(0.05 + 0.097 * round_ % 0.4)
     assert writer.poll() is None, "the writer exited before the kill"
     writer.kill()
     rest = writer.stdout.read()
     writer.wait()
     writer.stdout.close()
+    assert not silent, "these writers had nothing acknowledged"
     # The kill may have truncated the last line.
-    return (first + rest).split(b"\n")[:-1]
+    return bytes(first + rest).split(b"\n")[:-1]
 
 
 @pytest.mark.parametrize("level", ["sync", "interval", "none"])
@@ -99,7 +104,6 @@ def test_nothing_acknowledged_is_lost(tmp_path: Path, level: str) -> None:
     acknowledged: list[bytes] = []
     for round_ in range(ROUNDS):
         written = write_and_kill(tmp_path / "db", level, round_)
-        assert len(written) > 3, "nothing was written"
         acknowledged += written
         if round_ % 2 == 1 or round_ + 1 == ROUNDS:
             with corering.open(tmp_path / "db", **SMALL) as db:

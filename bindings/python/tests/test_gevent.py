@@ -21,11 +21,10 @@ def hold(manager):
     with manager:
         time.sleep(0.05)
 
-def update():
-    with db.transaction(timeout=20) as tx:
-        tx.get_for_update(b"key")
-        time.sleep(0.05)
-        tx.put(b"key", b"")
+def update(tx):
+    tx.get_for_update(b"key")
+    time.sleep(0.05)
+    tx.put(b"key", b"")
 
 def load():
     loads.append(None)
@@ -51,7 +50,7 @@ with corering.open(sys.argv[1], shards=2, shared=sys.argv[2] == "True") as db, d
     for pair in [
         [lambda: hold(db.lock("lock", timeout=20))] * 2,
         [lambda: hold(db.semaphore("semaphore", 1, timeout=20))] * 2,
-        [update] * 2,
+        [lambda: db.transact(update, timeout=20)] * 2,
         [lambda: db.cache(1).get_or_load(b"k", load, timeout=20)] * 2,
         [lambda: django.get_or_set("k", load)] * 2,
         [watch, lambda: db.put(b"watched", b"")],
@@ -69,16 +68,19 @@ from gevent import monkey
 monkey.patch_all()
 import sys, time, corering, gevent
 
+def increment(tx):
+    count = int(tx.get_for_update(b"key") or 0)
+    time.sleep(0.002)
+    tx.put(b"key", b"%d" % (count + 1))
+
 def work():
     for _ in range(10):
         with db.lock("lock", timeout=60):
             count = int(db.get(b"locked") or 0)
             time.sleep(0.002)
             db.put(b"locked", b"%d" % (count + 1))
-        with db.transaction(timeout=60) as tx:
-            count = int(tx.get_for_update(b"key") or 0)
-            time.sleep(0.002)
-            tx.put(b"key", b"%d" % (count + 1))
+        # An older transaction that asks later takes the key, so a retry is needed.
+        db.transact(increment, timeout=60)
         assert not db.queue("empty").receive(timeout=0.005)
 
 with corering.open(sys.argv[1], shards=2, shared=sys.argv[2] == "True") as db:

@@ -316,7 +316,7 @@ def test_a_bank_among_tasks(db: corering.Database) -> None:
     until(lambda: db.stats().tx_open == 0)
 
 
-@pytest.mark.parametrize("first, second", itertools.permutations([b"account0", b"account2"]))
+@pytest.mark.parametrize("first, second", list(itertools.permutations([b"account0", b"account2"])))
 def test_a_retry_waits_for_a_locked_key_instead_of_running_again_and_again(db: corering.Database, first: bytes, second: bytes) -> None:
     # With several groups, these keys are in different ones.
     attempts = []
@@ -426,7 +426,11 @@ for who in range(3):
 def run_and_kill(path: Path, round_: int) -> list[list[bytes]]:
     writer = subprocess.Popen([sys.executable, "-c", WRITER, str(path), str(round_)], stdout=subprocess.PIPE)
     assert writer.stdout is not None
-    first = writer.stdout.readline()
+    first = b""
+    while b"did " not in first:
+        line = writer.stdout.readline()
+        assert line, "the writer exited before its first commit"
+        first += line
     time.sleep(0.05 + 0.083 * round_ % 0.3)
     assert writer.poll() is None, "the writer exited before the kill"
     writer.kill()

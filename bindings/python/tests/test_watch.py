@@ -342,7 +342,8 @@ def test_a_killed_member_is_removed_after_its_ttl(tmp_path: Path) -> None:
                 break
         else:
             pytest.fail("the member was not removed")
-        assert recipes.Registry(db).discover("web") == {}
+        # Each shard deletes its own ephemeral keys.
+        eventually(lambda: recipes.Registry(db).discover("web") == {})
         # The member's lock is free by now, or will be soon.
         lock = election.campaign(b"next", timeout=30)
         assert election.leader() == b"next"
@@ -368,4 +369,5 @@ def test_an_expiry_that_was_shortened_between_two_watches_is_reported(db: coreri
     version = db.put(b"k", b"", ttl=0.5)
     time.sleep(0.1)
     with db.watch(key=b"k", since=version) as watch:
-        assert (event := watch.next(timeout=20)) and event.changes[0].value is None
+        event = watch.next(timeout=20)
+        assert event and event.changes[0].value is None
