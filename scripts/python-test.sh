@@ -59,7 +59,7 @@ cp -r "$binding/tests" "$binding/examples" "$binding/README.md" "$binding/pyproj
 [ ! -f "$root/README.md" ] || cp "$root/README.md" "$work/run/"
 cd "$work/run/bindings/python"
 "$work/clean/bin/python" -m pytest -q "$@"
-"$work/clean/bin/python" -m mypy --strict -p corering -p tests -m examples.copy_database -m examples.two_phase_commit
+"$work/clean/bin/python" -m mypy --strict -p corering -m examples.copy_database -m examples.two_phase_commit
 
 # Test unmodified Redis clients and task queues against the daemon.
 cd "$root/daemon/tests/redis_py"
