@@ -2,6 +2,7 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,6 @@ use corering_engine::runtime::net::{Address, BoundSocket, TcpOptions, listener};
 use corering_exec::config::Settings;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
-use socket2::{Domain, Socket, Type};
 
 /// The reply to a client that protected mode denies. Client libraries recognise the first sentence.
 pub const PROTECTED: &str = "-DENIED Redis is running in protected mode because protected mode is enabled and no password is set for the \
@@ -101,25 +101,24 @@ impl Sockets {
 /// giving it to another process while the server becomes a node or joins a cluster.
 pub struct ReservedPort {
     pub port: u16,
-    sockets: Vec<Socket>,
+    sockets: Vec<OwnedFd>,
 }
 
 impl ReservedPort {
     pub fn new(settings: &Settings) -> Result<ReservedPort, Failure> {
-        let mut reserved = ReservedPort { port: settings.port, sockets: Vec::new() };
-        if settings.port != 0 {
-            return Ok(reserved);
+        match settings.port {
+            0 => ReservedPort::bind(settings),
+            port => Ok(ReservedPort { port, sockets: Vec::new() }),
         }
+    }
+
+    fn bind(settings: &Settings) -> Result<ReservedPort, Failure> {
+        let mut reserved = ReservedPort { port: settings.port, sockets: Vec::new() };
         for BindAddress { ip, is_optional } in bind_addresses(settings)? {
             let address = SocketAddr::new(ip, reserved.port);
-            let reserve = || {
-                let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-                socket.set_reuse_address(true)?;
-                socket.bind(&address.into())?;
-                Ok((socket.local_addr()?.as_socket().unwrap_or(address).port(), socket))
-            };
-            if let Some((port, socket)) = bind_with_retry(address, is_optional, reserve)? {
-                reserved.port = port;
+            if let Some((bound, socket)) = bind_with_retry(address, is_optional, || BoundSocket::reserve_tcp(address))?
+            {
+                reserved.port = bound.port();
                 reserved.sockets.push(socket);
             }
         }
@@ -129,12 +128,7 @@ impl ReservedPort {
 
 /// Fails if another process uses a configured address. Does not listen. Returns the TCP port.
 pub fn check_free(settings: &Settings) -> Result<u16, Failure> {
-    let mut port = settings.port;
-    for BindAddress { ip, is_optional } in bind_addresses(settings)? {
-        let address = SocketAddr::new(ip, port);
-        port =
-            bind_with_retry(address, is_optional, || BoundSocket::check_tcp(address))?.map_or(port, |free| free.port());
-    }
+    let port = ReservedPort::bind(settings)?.port;
     if let Some(path) = &settings.unixsocket {
         BoundSocket::check_unix(path).map_err(|error| socket_failure(path, &error))?;
     }
@@ -262,6 +256,8 @@ pub fn is_denied(peer: &Address, settings: &Settings, accounts: &Accounts) -> bo
 
 #[cfg(test)]
 mod tests {
+    use socket2::{Domain, Socket, Type};
+
     use corering_exec::config::TlsMode;
 
     use super::super::users;

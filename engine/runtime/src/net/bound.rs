@@ -7,6 +7,7 @@
 use std::fs;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,9 +36,14 @@ impl BoundSocket {
     /// Fails if anything listens at `address`. Returns it with the port that the kernel chose for 0.
     /// It does not listen, so no client is accepted and then reset.
     pub fn check_tcp(address: SocketAddr) -> io::Result<SocketAddr> {
+        Ok(BoundSocket::reserve_tcp(address)?.0)
+    }
+
+    /// Like [`BoundSocket::check_tcp`]. The kernel chooses the port for nobody else while the socket is open.
+    pub fn reserve_tcp(address: SocketAddr) -> io::Result<(SocketAddr, OwnedFd)> {
         let socket = tcp_socket(address)?;
         socket.bind(&address.into())?;
-        Ok(socket.local_addr()?.as_socket().unwrap_or(address))
+        Ok((socket.local_addr()?.as_socket().unwrap_or(address), socket.into()))
     }
 
     /// Fails if anything listens at `path`. Removes a socket file that a dead process left there.
