@@ -46,7 +46,8 @@ public:
                 left = std::max(milliseconds(0), std::chrono::duration_cast<milliseconds>(until - std::chrono::steady_clock::now()));
             }
             auto event = watch_->try_next(left);
-            must_begin_ = !event && event.error().code == CORERING_ERROR_DISCONNECTED;
+            must_begin_ =
+                !event && (event.error().code == CORERING_ERROR_DISCONNECTED || event.error().code == CORERING_ERROR_DENIED);
             if (!event && event.error().code == CORERING_ERROR_LAGGED) {
                 watch_options options;
                 options.prefix = prefix_;

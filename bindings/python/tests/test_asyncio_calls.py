@@ -64,8 +64,8 @@ def test_a_lock_is_released_after_the_queue_has_closed(db: corering.Database) ->
 def test_a_released_lock_is_not_lost(db):
     async def test(adb):
         async with adb.lock("own") as lock:
-            pass
-        assert lock.lost is None
+            assert lock.held
+        assert lock.lost is None and not lock.held and lock.token
 
     run(db, test)
 

@@ -690,6 +690,18 @@ def test_a_mirror_reads_again_after_an_outage_beyond_the_timeout(server: Server)
         assert mirror.next(30) and mirror.entries == {b"k": b"v"}
 
 
+def test_a_mirror_reads_again_once_its_right_returns(server):
+    server.command("ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all")
+    with corering.connect(server.url, user="app", password="pw") as db, Mirror(db, b"") as mirror:
+        server.command("ACL", "SETUSER", "app", "resetkeys")
+        server.command("SET", "k", "v")
+        for _ in ("the watch ends", "a new one is refused"):
+            with pytest.raises(corering.DeniedError):
+                mirror.next(30)
+        server.command("ACL", "SETUSER", "app", "~*")
+        assert mirror.next(30) and mirror.entries == {b"k": b"v"}
+
+
 def test_transact_retries_if_a_split_ends_it_inside_savepoints(tmp_path: Path) -> None:
     keys = [b"k%d" % number for number in range(32)]
     attempts: list[None] = []

@@ -85,8 +85,7 @@ class Session:
         #: Whether the session ends at the next open of the database.
         self._transient = False
         self._closed = False
-        #: False if it is detached, or if its end is how its lock is released.
-        self._loses_holds_at_end = True
+        self._is_detached = False
         #: Losses that were fetched, but not returned because a signal handler raised.
         self._undelivered_losses: list[Loss] = []
         #: Its holds, by name.
@@ -259,7 +258,7 @@ class Session:
         renewed until they are acquired again.
         """
         key = self.key
-        self._loses_holds_at_end = False
+        self._is_detached = True
         self._closed = True
         self._stop()
         return key
@@ -326,6 +325,8 @@ class Lock:
         self._loop_thread: Optional[threading.Thread] = None
         #: In the order in which they were taken.
         self._holds: list[Hold] = []
+        #: It was released by ending its own session. Its token stays readable.
+        self._is_released = False
         #: The hold of each open `with` block.
         self._open_blocks: list[Hold] = []
         #: The first two threads that have acquired it.
@@ -383,7 +384,7 @@ class Lock:
         """Whether it was acquired and not released. Only the store knows whether it was lost
         meanwhile, so guard your writes.
         """
-        return bool(self._holds)
+        return bool(self._holds) and not self._is_released
 
     @property
     def lost(self) -> Optional[Error]:
@@ -393,7 +394,7 @@ class Lock:
         """
         hold = self._guarding_hold()
         if hold is not None:
-            if hold.session._closed and hold.session._loses_holds_at_end and not (hold.lost or hold.session.lost):
+            if self.held and hold.session._closed and not (hold.session._is_detached or hold.lost or hold.session.lost):
                 return error(lib.CORERING_ERROR_NO_SESSION, "the lock's session was closed")
             return hold.lost or hold.session.lost or hold.session._keep_alive.overdue(hold)
         return self._session_source.lost if isinstance(self._session_source, Session) else None

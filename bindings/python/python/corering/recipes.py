@@ -17,7 +17,7 @@ from typing import Callable, Optional, TypeVar, Union
 
 from .database import Database
 from .deadlines import deadline
-from .errors import CompactedError, DisconnectedError, Error, LaggedError, NoSessionError
+from .errors import CompactedError, DeniedError, DisconnectedError, Error, LaggedError, NoSessionError
 from .locks import Lock, Session, lock_name
 from .settings import BytesLike, as_bytes
 from .snapshot import Snapshot
@@ -93,7 +93,7 @@ class Mirror:
             except CompactedError:
                 self._must_begin = True
                 continue
-            except DisconnectedError:
+            except (DeniedError, DisconnectedError):
                 self._must_begin = True
                 raise
             if self._event is None:

@@ -361,7 +361,7 @@ class AsyncLock:
         lock = hold[1]
         if self._session is None:
             # Ending the session releases the lock, in one write.
-            lock.session._loses_holds_at_end = False
+            lock._is_released = True
             await self._db._clean_up(lock.session.close)
         else:
             await asyncio.shield(self._db._release(lock))
