@@ -170,8 +170,11 @@ def test_leaders_avoid_links_that_open_no_new_connections(tmp_path: Path, is_gro
                 until(functools.partial(stores, nodes.nodes[node], f"key{key}"))
 
 
-@pytest.mark.parametrize(("first", "revocation", "seconds"), [(70, "off", 2), (73, "resetkeys", 10), (76, "resetpass", 10)])
-def test_a_node_that_missed_a_revocation_does_not_lead_by_the_old_rights(tmp_path, first, revocation, seconds):
+@pytest.mark.parametrize(
+    ("first", "revocation", "seconds", "is_slow"),
+    [(70, "off", 2, False), (73, "resetkeys", 10, False), (76, "resetpass", 10, False), (79, "off", 15, True)],
+)
+def test_a_node_that_missed_a_revocation_does_not_lead_by_the_old_rights(tmp_path, first, revocation, seconds, is_slow):
     with Network(first) as network, ThreadPoolExecutor(24) as pool:
         nodes = network.enter_context(cluster(tmp_path, network.node))
         for step in ("grow", "balance"):
@@ -197,9 +200,16 @@ def test_a_node_that_missed_a_revocation_does_not_lead_by_the_old_rights(tmp_pat
 
         tool("cluster", "lead", str(other), "--url", f"redis://{leader.address}")
         time.sleep(1)
+        for number in range(60 if is_slow else 0):
+            leader.command("SCRIPT", "LOAD", f"return {number} -- {os.urandom(50_000).hex()}")
+        old_users = leader.command("ACL", "LIST")
         until(revoke)
-        assert "on" in nodes.nodes[stale].command("ACL", "LIST")[0].split()
+        assert nodes.nodes[stale].command("ACL", "LIST") == old_users != leader.command("ACL", "LIST")
         leader.process.kill()
+        if is_slow:
+            # It learns that it is behind, but copying the scripts outlasts a new leader's wait.
+            subprocess.run(f"tc qdisc add dev port{first + stale} root tbf rate 10mbit burst 64k latency 50ms".split(), check=True)
+            subprocess.run([*network.wrappers[stale], "nft", "flush ruleset"], check=True)
         end = time.monotonic() + seconds + 2
         writes = pool.map(write, range(24))
         time.sleep(seconds)
