@@ -218,6 +218,24 @@ def test_a_node_that_missed_a_revocation_does_not_lead_by_the_old_rights(tmp_pat
         assert nodes.nodes[other].command("EXISTS", *map(str, range(24))) == 0
 
 
+def test_a_new_leader_does_not_send_the_scripts_again(tmp_path):
+    with Network(82) as network:
+        nodes = network.enter_context(cluster(tmp_path, network.node))
+        leader = nodes.leader()
+        successor, follower = (node for node in nodes.nodes if node is not leader)
+        shas = [leader.command("SCRIPT", "LOAD", f"return {number} -- {os.urandom(50_000).hex()}") for number in range(40)]
+
+        def received():
+            return int(Path(f"/proc/{follower.process.pid}/net/dev").read_text().split("eth0:")[1].split()[0])
+
+        before = received()
+        tool("cluster", "lead", str(nodes.nodes.index(successor)), "--url", f"redis://{leader.address}")
+        follower.command("ACL", "SETUSER", "later")
+        assert "later" in follower.command("ACL", "USERS") and received() - before < 2_000_000
+        tool("cluster", "lead", str(nodes.nodes.index(follower)), "--url", f"redis://{leader.address}")
+        assert [follower.command("EVALSHA", sha, "0") for sha in shas] == list(range(40))
+
+
 def stores(node: Server, key: str) -> bool:
     with contextlib.suppress(redis.RedisError):
         return bool(node.command("SET", key, "v" * 5000))

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use corering_engine::raft::RaftGroup as _;
 use serde_json::json;
 
-use super::{Arrival, INSTALL_TIMEOUT, POLL_INTERVAL, RETRY_INTERVAL, Snapshot, leader};
+use super::{Arrival, INSTALL_TIMEOUT, POLL_INTERVAL, RETRY_INTERVAL, Snapshot, leader, script_digests};
 use crate::listener::set_timeouts;
 use crate::members;
 use crate::node::Node;
@@ -37,19 +37,25 @@ pub fn run(node: &Node) {
     }
 }
 
-/// Connects to the leader, if that is another node.
-pub fn connect(node: &Node, purpose: &str) -> io::Result<OutgoingStream> {
+/// The leader, if that is another node.
+fn other_leader(node: &Node) -> io::Result<NodeInfo> {
     let status = node.root_group.status();
     let leader = members::leader(&status).filter(|leader| leader.id != status.id).and_then(NodeInfo::from_member);
-    connect_to(node, leader.ok_or(io::ErrorKind::NotConnected)?, purpose)
+    Ok(leader.ok_or(io::ErrorKind::NotConnected)?)
 }
 
-pub fn connect_to(node: &Node, other: NodeInfo, purpose: &str) -> io::Result<OutgoingStream> {
+pub fn connect_to_propose(node: &Node) -> io::Result<OutgoingStream> {
+    Ok(connect(node, other_leader(node)?, "propose", &Snapshot::default())?.0)
+}
+
+/// Also returns the part of `own` that the other node will not send.
+pub fn connect(node: &Node, other: NodeInfo, purpose: &str, own: &Snapshot) -> io::Result<(OutgoingStream, Snapshot)> {
     let other = node.peers.with_current_address(other);
     let mut stream = node.peers.connect(&other.cluster_address, &other.key, CONNECT_TIMEOUT)?;
-    protocol::call(&mut stream, &json!({ "want": "catalog", "purpose": purpose }))?;
+    let request = json!({ "want": "catalog", "purpose": purpose, "scripts": script_digests::digests(own) });
+    let reply = protocol::call(&mut stream, &request)?;
     set_timeouts(stream.get_ref(), Some(INSTALL_TIMEOUT + CONNECT_TIMEOUT))?;
-    Ok(stream)
+    Ok((stream, script_digests::common(own, &reply["scripts"])))
 }
 
 /// Waits for the start of a reply. Gives up as soon as the term changes, because a leader whose
@@ -69,9 +75,9 @@ pub fn await_reply(node: &Node, stream: &OutgoingStream, deadline: Instant) -> i
 
 fn follow(node: &Node) -> io::Result<()> {
     let term = node.root_group.status().term;
-    let mut stream = connect(node, "follow")?;
+    let (mut stream, common) = connect(node, other_leader(node)?, "follow", &node.catalog.current())?;
     // `known` was the leader's latest version at some moment after `known_at`.
-    let (mut known, mut known_at) = (Arc::<Snapshot>::default(), Instant::now());
+    let (mut known, mut known_at) = (Arc::new(common), Instant::now());
     while node.root_group.status().term == term {
         let polled_at = Instant::now();
         write_message(&mut stream, &json!({}))?;

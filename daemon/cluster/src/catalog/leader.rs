@@ -19,7 +19,8 @@ use serde_json::{Value, json};
 use super::proposer::Answer;
 use super::snapshot::{Decision, FIRST_DATABASE, LIBRARY, Proposal, Snapshot};
 use super::{
-    Arrival, Catalog, INSTALL_TIMEOUT, LocalChange, POLL_INTERVAL, RETRY_INTERVAL, configured, records, store,
+    Arrival, Catalog, INSTALL_TIMEOUT, LocalChange, POLL_INTERVAL, RETRY_INTERVAL, configured, records, script_digests,
+    store,
 };
 use crate::listener::{NOT_A_MEMBER, set_timeouts};
 use crate::members;
@@ -139,16 +140,17 @@ fn await_followers(node: &Node, version: u64) {
 pub fn serve(node: &Node, key: &Fingerprint, request: &Value, stream: &mut IncomingStream) -> io::Result<()> {
     let member = || node.peers.node_id_by_key(key).filter(|_| !node.peers.removals().contains(key));
     let Some(from) = member() else { return write_message(stream, &Refusal::Wait(NOT_A_MEMBER.to_owned()).to_json()) };
-    write_message(stream, &json!({}))?;
+    let common = script_digests::common(&node.catalog.current(), &request["scripts"]);
+    write_message(stream, &json!({ "scripts": script_digests::digests(&common) }))?;
     set_timeouts(stream.get_ref(), Some(5 * INSTALL_TIMEOUT))?;
     if request["purpose"] == "copy" {
-        return write_message(stream, &node.catalog.current().to_json(&Snapshot::default()));
+        return write_message(stream, &node.catalog.current().to_json(&common));
     }
     if request["purpose"] == "propose" {
         let proposal = Proposal::from_json(from.0, &read_long_message(stream)?).ok_or(io::ErrorKind::InvalidData)?;
         return write_message(stream, &handle_proposal(node, &proposal).to_json());
     }
-    let (catalog, term, mut sent) = (&node.catalog, node.root_group.status().term, Arc::<Snapshot>::default());
+    let (catalog, term, mut sent) = (&node.catalog, node.root_group.status().term, Arc::new(common));
     loop {
         // A poll acknowledges the previous reply.
         read_message(stream)?;

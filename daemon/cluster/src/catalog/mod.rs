@@ -11,6 +11,7 @@ pub(crate) mod leader;
 mod proposer;
 mod records;
 pub(crate) mod relay;
+mod script_digests;
 #[cfg(test)]
 mod simulation;
 mod snapshot;

@@ -181,7 +181,7 @@ fn attempt(node: &Node, proposal: &mut Proposal, deadline: Instant) -> Answer {
         proposal.node = number;
         return leader::handle_proposal(node, proposal);
     }
-    let Ok(mut stream) = follower::connect(node, "propose") else { return Answer::NotLeader };
+    let Ok(mut stream) = follower::connect_to_propose(node) else { return Answer::NotLeader };
     let reply = write_message(&mut stream, &proposal.to_json())
         .and_then(|()| follower::await_reply(node, &stream, deadline + INSTALL_TIMEOUT))
         .and_then(|()| read_message(&mut stream));

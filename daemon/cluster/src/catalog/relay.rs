@@ -57,8 +57,8 @@ pub fn catch_up(node: &Node, other: &NodeInfo) -> io::Result<()> {
     let version = node.peers.peer(&other.key).rights_version;
     if node.catalog.await_version(version, COPY_AFTER).version < version {
         let _copying = node.catalog.copying.try_lock().ok_or(io::ErrorKind::WouldBlock)?;
-        let mut stream = follower::connect_to(node, other.clone(), "copy")?;
-        let copy = Snapshot::from_json(&read_long_message(&mut stream)?, &Snapshot::default());
+        let (mut stream, common) = follower::connect(node, other.clone(), "copy", &node.catalog.current())?;
+        let copy = Snapshot::from_json(&read_long_message(&mut stream)?, &common);
         node.catalog.install(Arc::new(copy.ok_or(io::ErrorKind::InvalidData)?), Arrival::Late);
     }
     Ok(())
