@@ -461,9 +461,9 @@ impl Cluster for Node {
         }
         let of_peer = |(number, info): (_, NodeInfo)| (number, self.peers.peer(&info.key).damaged_groups);
         let own = (self.groups.own_node(), self.groups.damaged_groups());
+        let mut damaged_replicas = Vec::new();
         for (node, groups) in self.peers.others().into_iter().map(of_peer).chain([own]) {
-            let named = |group| Some(format!("node {} has a damaged table in group {group}; see its log", node?));
-            weak.extend(groups.into_iter().filter_map(named));
+            damaged_replicas.extend(groups.into_iter().filter_map(|group| Some((node?, group))));
         }
         weak.extend(super::health::unequal_peer_settings(self));
         let [unconfirmed, links] = [self.groups.unconfirmed_links(), self.groups.broken_links()]
@@ -512,7 +512,7 @@ impl Cluster for Node {
             warnings: problems.into_values().chain(weak).chain(rebuilds).chain(quarantine).chain(upgrade).collect(),
             ..report
         };
-        groups::status::add_groups(&mut report, &self.groups);
+        groups::status::add_groups(&mut report, &self.groups, &damaged_replicas);
         if report.spare_voters > 0
             && !report.are_writes_stopped
             && status.leader == Some(status.id)

@@ -490,7 +490,13 @@ fn the_status_names_a_damaged_replica_of_a_data_group() {
     cluster.start(0, &[]);
     until("the status names the damage", || {
         Client::connect(cluster.port(0)).cmd("GET key");
-        cluster.run(&["cluster"]).is_ok_and(|status| status.contains("node 0 has a damaged table in group 0"))
+        let status = cluster.run(&["cluster"]).unwrap_or_default();
+        let is_named = status.contains("node 0 has a damaged table in group 0");
+        let is_discounted = ["node 0 is not ready", "node 0 runs no replica", "node 0 is silent", "no leader"]
+            .iter()
+            .any(|it| status.contains(it));
+        assert!(is_discounted || !is_named, "{status}");
+        is_named
     });
 }
 

@@ -39,7 +39,7 @@ pub struct GroupTotals {
 }
 
 /// Adds the data groups to the root group's report.
-pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups) {
+pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups, damaged: &[(NodeId, GroupId)]) {
     let describe_full = |node| {
         format!(
             "the disk of node {node} is full or nearly so: it loses its votes, or stops writes if the others are short of space too"
@@ -48,7 +48,12 @@ pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups) {
     if !groups.is_grown() {
         return report.warnings.extend(groups.root.monitor.full_nodes().into_iter().map(describe_full));
     }
-    let (view, orders) = (groups.view(), groups.orders());
+    let (mut view, orders) = (groups.view(), groups.orders());
+    for (node, group) in damaged {
+        report.warnings.push(format!("node {node} has a damaged table in group {group}; see its log"));
+        // The report of the group's leader may arrive later.
+        view.groups.entry(*group).and_modify(|group| group.members.unready.push(*node));
+    }
     let health = groups.health(&view, &Vec::from_iter(report.unreachable.iter().copied().map(NodeId)));
     let shortage = groups.root.leader().and_then(|_| groups.space_shortage(&view));
     let own = groups.own_node().and_then(|node| view.nodes.get(&node)).map_or(&[][..], |(own, _)| &own.replicas);
