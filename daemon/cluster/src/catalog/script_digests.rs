@@ -52,11 +52,12 @@ mod tests {
     fn a_transfer_omits_equal_buckets_and_yields_the_whole_catalog() {
         for (one, two) in (0..16).flat_map(|one| (0..16).map(move |two| (one, two))) {
             let (sender, receiver) = (catalog(one), catalog(two));
-            let message = sender.to_json(&common(&sender, &digests(&receiver)));
+            let omitted = common(&sender, &digests(&receiver));
+            let message = sender.to_json(&omitted);
             let differing = [0b0011, 0b1100].into_iter().filter(|mask| one & mask != two & mask);
             let scripts: u32 = differing.map(|mask| (one & mask).count_ones()).sum();
             assert_eq!(message["edits"].as_object().unwrap().len(), 1 + scripts as usize);
-            assert_eq!(Snapshot::from_json(&message, &common(&receiver, &digests(&sender))), Some(sender));
+            assert_eq!(Snapshot::from_json(&message, &common(&receiver, &digests(&omitted))), Some(sender));
         }
         assert_eq!(common(&catalog(15), &Value::Null), Snapshot::default());
     }
