@@ -409,6 +409,10 @@ enum corering_open_flags
      * Let scans, counts and backups omit the keys of a damaged block, instead of returning CORRUPT.
      */
     CORERING_OPEN_SKIP_DAMAGED_BLOCKS = 256,
+    /**
+     * Verify uncompressed blocks whenever they enter the block cache, instead of only once.
+     */
+    CORERING_OPEN_VERIFY_READS = 512,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 from pathlib import Path
 from typing import Any, Callable
 
 import corering
 import pytest
+import redis
+
+from .backends import Server
 
 KEYS = 2000
 CALLS: dict[str, Callable[[corering.Database, Path], Any]] = {
@@ -86,3 +90,50 @@ def test_compaction_does_not_undo_a_damaged_range_delete(tmp_path: Path) -> None
         db.delete_range(b"x")
         db.compact()
         assert db.get(b"a1") is None
+
+
+def damage_value(directory, value):
+    found = [(table, at) for table in directory.glob("**/*.table") if (at := table.read_bytes().find(value)) >= 0]
+    assert found
+    for table, at in found:
+        with table.open("r+b") as file:
+            file.seek(at)
+            file.write(b"XXXX")
+
+
+@pytest.mark.parametrize("is_reopened", [False, True])
+@pytest.mark.parametrize("size", [3000, 64_000, 5_000_000])
+def test_verified_reads_detect_damage_after_the_first_verification(tmp_path, size, is_reopened):
+    value = random.Random(0).randbytes(size)
+    with contextlib.ExitStack() as stack:
+        db = stack.enter_context(corering.open(tmp_path, shards=1, verify_reads=True))
+        db[b"k"] = value
+        db.compact()
+        if is_reopened:
+            db.close()
+            db = stack.enter_context(corering.open(tmp_path, verify_reads=True))
+            assert db[b"k"] == value
+        damage_value(tmp_path, value)
+        reads = db.get, lambda key: db.multi_get([key])[0], lambda key: dict(db.scan())[key]
+        for call in *reads, lambda key: db.append(key, b"") and db[key]:
+            # The block cache may have an intact copy.
+            with contextlib.suppress(corering.CorruptError) if is_reopened else pytest.raises(corering.CorruptError):
+                is_intact = call(b"k") == value
+                assert is_intact
+
+
+@pytest.mark.parametrize("size", [3000, 64_000, 5_000_000])
+def test_a_server_does_not_store_later_damage_by_default(tmp_path, size):
+    value = random.Random(0).randbytes(size)
+    with corering.open(tmp_path / "db", shards=2) as db:
+        db[b"k"] = value
+        db.compact()
+    with contextlib.closing(Server(tmp_path / "db")) as server, redis.Redis(server.host, server.port) as client:
+        assert client.get("k") == value
+        damage_value(server.path, value)
+        try:
+            is_intact = client.expire("k", 9999) and client.get("k") == value
+        except redis.ResponseError as error:
+            assert ".table" in str(error)
+        else:
+            assert is_intact

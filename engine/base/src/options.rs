@@ -153,6 +153,9 @@ pub struct Options {
     /// Let scans, counts and backups omit the keys of a damaged block, instead of failing with
     /// [`Error::Corrupt`]. Default: `false`.
     pub skip_damaged_blocks: bool,
+    /// Verify uncompressed blocks whenever they enter the block cache, as compressed ones are.
+    /// Otherwise they are verified once, and read in place from then on. Default: `false`.
+    pub verify_reads: bool,
     #[doc(hidden)]
     pub limits: StorageLimits,
     #[doc(hidden)]
@@ -217,6 +220,7 @@ impl Default for Options {
             compression: Compression::default(),
             encryption_key: None,
             skip_damaged_blocks: false,
+            verify_reads: false,
             limits: StorageLimits::default(),
             finishes: None,
         }

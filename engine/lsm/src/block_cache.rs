@@ -211,6 +211,11 @@ impl BlockCache {
         has_capacity && self.record_uncached_read(number)
     }
 
+    /// Whether a large block would displace at most a quarter of the budget.
+    pub(super) fn admits_large(&self, len: usize) -> bool {
+        self.budget.get().is_some_and(|budget| len as u64 <= budget.max / 4 && budget.used() <= budget.max)
+    }
+
     /// Records a read of a block that is not cached. Returns whether it was read before.
     pub(super) fn record_uncached_read(&self, number: usize) -> bool {
         self.budget.get().is_some() && self.slot_or_insert(number).is_referenced.swap(true, Relaxed)

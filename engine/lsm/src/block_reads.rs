@@ -4,7 +4,8 @@
 //! and no eviction has been observed since. Every other read is a copy, which is verified each
 //! time, reports a failing disk as an error, and can fail instead of waiting ([`OnMiss`]). The
 //! exception is a block of [`IN_PLACE_LEN_MIN`] or more, which is loaded and then read in place.
-//! Does not: detect bit rot under the mapping, until a compaction or `verify` rereads the block.
+//! Does not: notice that the kernel has reloaded a verified block from a damaged disk, unless
+//! [`Table::verify_reads`] was called.
 
 use std::io;
 use std::ops::Range;
@@ -52,7 +53,7 @@ impl Table {
             Some(decompressed) => Ok(decompressed.block()),
             None if self.is_in_place(handle, number) => self.block_in_place(handle, number),
             None => Ok(match self.load_block(handle, number, on_miss)? {
-                VerifiedBlock::InPlace(block) => block,
+                VerifiedBlock::InPlace(block) => self.cache_if_reread(number, block),
                 VerifiedBlock::Owned(block) => self.cache().put(number, block).block(),
             }),
         }
@@ -87,6 +88,7 @@ impl Table {
             VerifiedBlock::Owned(block) if !self.cache().is_overfull() && self.cache().record_uncached_read(number) => {
                 VerifiedBlock::InPlace(self.cache().put(number, block).block())
             }
+            VerifiedBlock::InPlace(block) => VerifiedBlock::InPlace(self.cache_if_reread(number, block)),
             block => block,
         })
     }
@@ -131,11 +133,33 @@ impl Table {
     /// Whether the block can be searched in the mapping.
     #[inline(always)]
     pub(super) fn is_in_place(&self, handle: BlockHandle, number: usize) -> bool {
-        self.is_mapped(number) && !is_compressed(self.stored_bytes(handle))
+        !self.verifies_reads() && self.is_mapped(number) && !is_compressed(self.stored_bytes(handle))
+    }
+
+    /// From now on, uncompressed blocks are verified and copied as compressed ones are. A block that
+    /// is too large for that is verified at each read.
+    pub fn verify_reads(&self) {
+        self.verifies_reads.store(true, Ordering::Relaxed);
     }
 
     #[inline(always)]
-    fn block_in_place(&self, handle: BlockHandle, number: usize) -> Result<BlockRef<'_>> {
+    fn verifies_reads(&self) -> bool {
+        self.verifies_reads.load(Ordering::Relaxed)
+    }
+
+    /// Caches a copy of a large block at its second read, if each read would otherwise verify all of it.
+    #[inline(never)]
+    fn cache_if_reread<'a>(&'a self, number: usize, block: BlockRef<'a>) -> BlockRef<'a> {
+        let cache = self.cache();
+        let is_uncached = self.verifies_reads() && cache.peek(number).is_none();
+        if is_uncached && cache.admits_large(block.bytes().len()) && cache.record_uncached_read(number) {
+            return cache.put(number, DecompressedBlock::copy_of(block)).block();
+        }
+        block
+    }
+
+    #[inline(always)]
+    pub(super) fn block_in_place(&self, handle: BlockHandle, number: usize) -> Result<BlockRef<'_>> {
         let block = BlockRef::open(self.stored_bytes(handle), handle.len, self.block_id(number));
         block.map_err(|damage| self.record_damage(number, self.damaged(handle.at, damage)))
     }
@@ -144,7 +168,12 @@ impl Table {
     #[inline(never)]
     fn load_block(&self, handle: BlockHandle, number: usize, on_miss: OnMiss) -> Result<VerifiedBlock<'_>> {
         if self.is_mapped(number) {
-            return self.verify_stored(self.stored_bytes(handle), handle, number);
+            return Ok(match self.verify_stored(self.stored_bytes(handle), handle, number)? {
+                VerifiedBlock::InPlace(block) if !is_large(handle) => {
+                    VerifiedBlock::Owned(DecompressedBlock::copy_of(block))
+                }
+                block => block,
+            });
         }
         let was_short = self.map.is_short_of_memory();
         let block = self.read_block(handle, number, on_miss);
@@ -158,7 +187,7 @@ impl Table {
     }
 
     pub(super) fn read_block(&self, handle: BlockHandle, number: usize, on_miss: OnMiss) -> Result<VerifiedBlock<'_>> {
-        if handle.len as usize >= IN_PLACE_LEN_MIN {
+        if is_large(handle) {
             let loaded = match (self.map.is_resident(byte_range(handle)), on_miss) {
                 (true, _) => self.map.populate(byte_range(handle)),
                 (false, OnMiss::Wait) => self.map.load_blocking(byte_range(handle)),
@@ -172,7 +201,7 @@ impl Table {
         let stored = self.copy_block(handle, on_miss)?;
         Ok(match self.verify_stored(&stored, handle, number)? {
             VerifiedBlock::Owned(block) => VerifiedBlock::Owned(block),
-            VerifiedBlock::InPlace(copy) if was_short || self.map.is_short_of_memory() => {
+            VerifiedBlock::InPlace(copy) if was_short || self.verifies_reads() || self.map.is_short_of_memory() => {
                 VerifiedBlock::Owned(DecompressedBlock::copy_of(copy))
             }
             VerifiedBlock::InPlace(_) => VerifiedBlock::InPlace(self.block_in_place(handle, number)?),
@@ -338,6 +367,10 @@ impl Table {
             self.map.get(byte_range(self.known_handle(number)?)).filter(|bytes| !is_compressed(bytes))?,
         )
     }
+}
+
+fn is_large(handle: BlockHandle) -> bool {
+    handle.len as usize >= IN_PLACE_LEN_MIN
 }
 
 /// Prefetches the header of the block that starts at these bytes.

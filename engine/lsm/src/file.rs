@@ -63,6 +63,8 @@ pub struct TableFile {
     pub(super) is_beyond_rebuild: AtomicBool,
     /// The file no longer opens, but this handle can still read it.
     pub(super) outlives_file: AtomicBool,
+    /// See [`Table::verify_reads`].
+    pub(super) verifies_reads: AtomicBool,
     pub(super) decryptor: Option<Box<Decryptor>>,
     /// One bit per block, set while it is verified and was resident when it was last read.
     pub(super) checked: Box<[AtomicU64]>,
@@ -106,6 +108,7 @@ impl Table {
             sections: OnceLock::new(),
             is_beyond_rebuild: AtomicBool::new(false),
             outlives_file: AtomicBool::new(false),
+            verifies_reads: AtomicBool::new(false),
             decryptor: decryptor.map(Box::new),
             path,
             map,

@@ -133,10 +133,15 @@ impl Table {
     ) -> Result<Lookup<'_>> {
         let Some(handle) = self.known_handle(number) else { return Ok(Lookup::Missing) };
         self.sample_residency(handle, number, hash);
-        if self.cache().peek(number).is_some() || self.is_in_place(handle, number) {
+        let block = if let Some(cached) = self.cache().get(number) {
             self.index_block_if_hot(handle, number)?;
-        }
-        let block = self.block_at(handle, number, on_miss)?;
+            cached.block()
+        } else if self.is_in_place(handle, number) {
+            self.index_block_if_hot(handle, number)?;
+            self.block_in_place(handle, number)?
+        } else {
+            self.block_at(handle, number, on_miss)?
+        };
         let found = block.find(keyspace, key, hash, at).map_err(|e| self.damaged(handle.at, e))?;
         Ok(found.map_or(Lookup::Missing, |entry| Lookup::from_op(entry.ts, entry.op)))
     }

@@ -25,11 +25,12 @@ fn value(key: u8) -> Vec<u8> {
 
 /// Runs `test` on a database that was just opened, with none of its tables in memory.
 fn with_cold_tables(test: impl AsyncFn(&Sim, &Engine) + Sync + std::panic::RefUnwindSafe) {
-    for_each_seed(0..4, |seed| {
+    for_each_seed(0..8, |seed| {
         let sim = Sim::new(seed);
         let mut options =
             Options { shards: Some(1), compression: corering_engine::Compression::None, ..Options::default() };
         options.limits.index_bytes_at_open *= seed % 2;
+        options.verify_reads = seed % 8 >= 4;
         let outcome = sim.block_on(async {
             let engine = Engine::open_on(sim.host(), options.clone()).await.unwrap();
             for run in 0..2 {

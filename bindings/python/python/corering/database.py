@@ -847,6 +847,7 @@ def open_database(
     compression: str = "lz4",
     encryption_key: Optional[bytes] = None,
     skip_damaged_blocks: bool = False,
+    verify_reads: bool = False,
 ) -> Database:
     """Opens the database in a directory, creating it if it does not exist. Close it, or use `with`.
 
@@ -880,6 +881,8 @@ def open_database(
       with a key is encrypted at rest, and raises `WrongKeyError` unless it is opened with that key.
     - `skip_damaged_blocks`: scans, counts and backups omit the keys of a damaged block, instead of
       raising `CorruptError`.
+    - `verify_reads`: verifies uncompressed blocks whenever they enter the block cache, instead of
+      only once. Reads of them beyond the cache are slower, but detect later damage.
 
     The engine chooses defaults for omitted options.
     """
@@ -898,6 +901,7 @@ def open_database(
         | (lib.CORERING_OPEN_READ_ONLY if read_only else 0)
         | (lib.CORERING_OPEN_SHARED if shared else 0)
         | (lib.CORERING_OPEN_SKIP_DAMAGED_BLOCKS if skip_damaged_blocks else 0)
+        | (lib.CORERING_OPEN_VERIFY_READS if verify_reads else 0)
         | codecs[compression]
     )
     given = {
@@ -926,7 +930,7 @@ def open_database(
     db = Database(handle[0], os.fspath(path), read_only=read_only, remote=shared)
     db._keeps_history = history_bytes is not None
     db._is_encrypted = encryption_key is not None
-    inherited = {**given, "skip_damaged_blocks": skip_damaged_blocks}
+    inherited = {**given, "skip_damaged_blocks": skip_damaged_blocks, "verify_reads": verify_reads}
     if shared:
         # The copy may become the owner, so it needs all options.
         archive = None if keep_log is None else os.path.abspath(keep_log)

@@ -117,6 +117,7 @@ pub struct Settings {
     pub history_bytes: u64,
     pub compression: Compression,
     pub skip_damaged_blocks: bool,
+    pub verify_reads: bool,
     pub encryption_key_file: Option<PathBuf>,
     pub encryption_required: bool,
     /// Set by [`Settings::load_encryption_key`].
@@ -236,6 +237,7 @@ impl Default for Settings {
             history_bytes: engine.history_bytes,
             compression: engine.compression,
             skip_damaged_blocks: engine.skip_damaged_blocks,
+            verify_reads: true,
             encryption_key_file: None,
             encryption_required: false,
             encryption_key: None,
@@ -309,6 +311,7 @@ impl Settings {
             history_bytes: self.history_bytes,
             compression: self.compression,
             skip_damaged_blocks: self.skip_damaged_blocks,
+            verify_reads: self.verify_reads,
             encryption_key: self.encryption_key.clone(),
             keep_log: self.keep_log.clone(),
             inbox_len: self.inbox_len,

@@ -132,6 +132,8 @@ pub static SETTINGS: &[Setting] = &[
         |s, v| { s.compression = values::compression(v)?; Ok(()) }, |s| s.compression.to_string()),
     row("skip-damaged-blocks", "YES|NO", "Let scans, counts, exports and backups omit the keys of a damaged block, instead of failing [default: no]", AtStart,
         |s, v| { s.skip_damaged_blocks = values::yes_no(v)?; Ok(()) }, |s| values::print_yes_no(s.skip_damaged_blocks)),
+    row("verify-reads", "YES|NO", "Verify uncompressed blocks whenever they enter the block cache, instead of verifying them once and reading them in place [default: yes]", AtStart,
+        |s, v| { s.verify_reads = values::yes_no(v)?; Ok(()) }, |s| values::print_yes_no(s.verify_reads)),
     row("encryption-key-file", "FILE", "File with the key for encryption at rest; without it, the systemd credential `corering.encryption-key` is used if there is one [default: none]", AtStart,
         |s, v| { s.encryption_key_file = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.encryption_key_file)),
     row("encryption-required", "YES|NO", "Refuse to start without a key for encryption at rest [default: no]", AtStart,

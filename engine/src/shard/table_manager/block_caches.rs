@@ -20,12 +20,13 @@ pub(super) struct BlockCaches {
     budget: Arc<CacheBudget>,
     /// The clock hand: the index of the next table to visit.
     hand: Cell<usize>,
+    verifies_reads: bool,
 }
 
 impl BlockCaches {
     pub fn new(options: &Options, shards: u16) -> BlockCaches {
         let budget = CacheBudget::new(options.block_cache_bytes(shards));
-        BlockCaches { budget: Arc::new(budget), hand: Cell::new(0) }
+        BlockCaches { budget: Arc::new(budget), hand: Cell::new(0), verifies_reads: options.verify_reads }
     }
 
     pub fn budget(&self) -> Arc<CacheBudget> {
@@ -34,7 +35,12 @@ impl BlockCaches {
 
     /// Charges the block caches of tables that become live to the budget.
     pub fn adopt(&self, tables: TableSet) -> Arc<TableSet> {
-        tables.tables().for_each(|table| table.cache().charge_to(&self.budget));
+        for table in tables.tables() {
+            table.cache().charge_to(&self.budget);
+            if self.verifies_reads {
+                table.verify_reads();
+            }
+        }
         Arc::new(tables)
     }
 }
