@@ -356,7 +356,9 @@ fn a_server_that_has_lost_its_own_records_starts_only_if_told_to() {
 #[test]
 fn a_compaction_notices_damage_to_a_block_that_was_read_before() {
     let home = tempfile::tempdir().unwrap();
-    let start = || Server::start_in(&home.path().join("data"), &["--shards", "1", "--compression", "none"]);
+    // With verified reads, the compaction would use the block cache's intact copy.
+    let flags = ["--shards", "1", "--compression", "none", "--verify-reads", "no"];
+    let start = || Server::start_in(&home.path().join("data"), &flags);
     let mut server = start();
     server.client().ok("SET key MARKED");
     assert!(server.stop().success());
