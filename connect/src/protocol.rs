@@ -23,6 +23,8 @@ pub const NODES_NOTICE: u64 = u64::MAX - 1;
 pub const UNSYNCED_NOTICE: u64 = u64::MAX - 2;
 /// The same for the path of the log archive of a shared directory's owner. It is empty without one.
 pub const ARCHIVE_NOTICE: u64 = u64::MAX - 3;
+/// The same, without content, from an owner that lacks `verify_reads`.
+pub const UNVERIFIED_NOTICE: u64 = u64::MAX - 4;
 /// Follows the [`Hello`] of a process that has opened a shared directory with `skip_damaged_blocks`.
 pub const SKIPS_DAMAGE: u8 = 1;
 /// The id of the reply to [`Hello`] from a server that resolves relative expiries. Earlier releases send

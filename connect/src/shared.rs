@@ -24,6 +24,7 @@ use crate::engine::runtime::net::{BoundSocket, Stream};
 use crate::engine::runtime::{Executor, LocalFuture, TaskClass};
 use crate::engine::{self, Client, Durability, Engine, Local, Messages, Options, ShardId};
 use crate::handover::{Activity, Handover};
+use crate::protocol::{ARCHIVE_NOTICE, UNVERIFIED_NOTICE};
 use crate::server::{self, Clients, Host, HostKind, ObjectAdmission};
 use crate::signals::without_signals;
 
@@ -91,7 +92,8 @@ impl Owner {
     /// Opens the engine and serves it. Fails with `LOCKED` if another process was faster.
     pub fn start(path: &Path, options: Options, messages: &Messages) -> Result<Owner> {
         let engine = without_signals(|| Engine::open_with_messages(path, options.clone(), messages))?;
-        let archive = archive_name(&options);
+        let mut notices = vec![(ARCHIVE_NOTICE, archive_name(&options))];
+        notices.extend((!options.verify_reads).then(|| (UNVERIFIED_NOTICE, Vec::new())));
         let failed = |error| engine::Error::io("listen on", path.join(SHARED_FILE), error);
         let dir = Directory::open(path).map_err(failed)?;
         crate::transient_sessions::end_abandoned(path, &engine.client());
@@ -100,9 +102,9 @@ impl Owner {
         let sockets = (0..engine.shard_count()).map(|_| bound.try_clone()).collect::<io::Result<Vec<_>>>();
         for (shard, socket) in (0..).zip(sockets.map_err(failed)?) {
             let (served, clients, handover) = (engine.clone(), Arc::clone(&clients), Arc::clone(&handover));
-            let archive = archive.clone();
+            let notices = notices.clone();
             engine.spawn_on(ShardId(shard), move |local| {
-                Box::pin(accept(local, socket, served, clients, handover, archive))
+                Box::pin(accept(local, socket, served, clients, handover, notices))
             })?;
         }
         Ok(Owner { client: engine.client(), engine, dir, handover })
@@ -122,7 +124,7 @@ async fn accept(
     engine: Engine,
     clients: Arc<Clients>,
     handover: Arc<Handover>,
-    archive: Vec<u8>,
+    notices: Vec<(u64, Vec<u8>)>,
 ) {
     let Some(listener) = executor.net().map(|net| net.listener(socket)) else { return };
     loop {
@@ -132,8 +134,8 @@ async fn accept(
             continue;
         };
         let (activity, handover) = (handover.add_connection(), Arc::clone(&handover));
-        let (durability, archive) = (client.default_durability(), archive.clone());
-        let peer = Rc::new(Peer { stream, durability, archive, handover, activity });
+        let (durability, notices) = (client.default_durability(), notices.clone());
+        let peer = Rc::new(Peer { stream, durability, notices, handover, activity });
         let (engine, own, clients) = (engine.clone(), Rc::clone(&executor), Arc::clone(&clients));
         let serve = async move {
             let close = || peer.stream.shutdown();
@@ -146,7 +148,7 @@ async fn accept(
 struct Peer {
     stream: Stream,
     durability: Durability,
-    archive: Vec<u8>,
+    notices: Vec<(u64, Vec<u8>)>,
     handover: Arc<Handover>,
     activity: Activity,
 }
@@ -182,8 +184,8 @@ impl Host for Peer {
         self.durability
     }
 
-    fn archive(&self) -> Option<Vec<u8>> {
-        Some(self.archive.clone())
+    fn option_notices(&self) -> Vec<(u64, Vec<u8>)> {
+        self.notices.clone()
     }
 
     fn on_call(&self) {

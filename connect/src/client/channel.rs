@@ -27,7 +27,9 @@ use crate::engine::runtime::host::SystemClock;
 use crate::engine::slots::SLOTS;
 use crate::engine::wire::Wire;
 use crate::groups::is_unavailable;
-use crate::protocol::{ARCHIVE_NOTICE, Effect, Header, NODES_NOTICE, ReplyFrame, Request, UNSYNCED_NOTICE, Welcome};
+use crate::protocol::{
+    ARCHIVE_NOTICE, Effect, Header, NODES_NOTICE, ReplyFrame, Request, UNSYNCED_NOTICE, UNVERIFIED_NOTICE, Welcome,
+};
 use crate::signals::without_signals;
 use crate::status::corering_status::*;
 use crate::{Error, Result};
@@ -489,6 +491,10 @@ impl Channel {
             }
             if let (ARCHIVE_NOTICE, Ok(path)) = (id, &result) {
                 self.dialer.check_archive(path);
+                continue;
+            }
+            if id == UNVERIFIED_NOTICE {
+                self.dialer.warn_of_unverified_reads();
                 continue;
             }
             if let (UNSYNCED_NOTICE, Ok(notice)) = (id, &result) {

@@ -405,6 +405,12 @@ impl Dialer {
         }
     }
 
+    pub fn warn_of_unverified_reads(&self) {
+        if let Target::Directory { options: Some(Options { verify_reads: true, .. }), .. } = &self.target {
+            self.messages.warn("verify_reads has no effect, because the directory's owner lacks it");
+        }
+    }
+
     fn greet(&self, state: &mut DialState, mut link: Link, deadline: Instant) -> Result<Dialed> {
         state.generation += 1;
         let hello = Hello {

@@ -37,9 +37,7 @@ use crate::engine::replication::ReadLevel;
 use crate::engine::runtime::{Executor, LocalFuture};
 use crate::engine::wire::Wire;
 use crate::engine::{Client, Durability, Engine, KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
-use crate::protocol::{
-    ARCHIVE_NOTICE, FRAME_BYTES_MAX, Hello, NODES_NOTICE, SKIPS_DAMAGE, VERSION, Welcome, take_frame,
-};
+use crate::protocol::{FRAME_BYTES_MAX, Hello, NODES_NOTICE, SKIPS_DAMAGE, VERSION, Welcome, take_frame};
 use crate::status::corering_status::*;
 use crate::{Error, Result};
 
@@ -131,9 +129,9 @@ pub trait Host {
         None
     }
 
-    /// The content of an [`ARCHIVE_NOTICE`], if clients may expect an archive of their own.
-    fn archive(&self) -> Option<Vec<u8>> {
-        None
+    /// The ids and contents of notices about options in which a client may differ.
+    fn option_notices(&self) -> Vec<(u64, Vec<u8>)> {
+        Vec::new()
     }
 
     /// A number that changes whenever unsynced writes may have been lost. `None` if no client survives that.
@@ -235,8 +233,8 @@ pub fn serve<'a>(
                 request_bytes_max: session.host.request_bytes_max().min(FRAME_BYTES_MAX),
             };
             session.reply(crate::protocol::RESOLVES_TTLS, Ok(welcome.to_wire()));
-            if let Some(path) = session.host.archive() {
-                session.reply(ARCHIVE_NOTICE, Ok(path));
+            for (id, content) in session.host.option_notices() {
+                session.reply(id, Ok(content));
             }
             // What these reply is sent in the same poll.
             let replies = or(
