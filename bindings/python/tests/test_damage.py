@@ -137,3 +137,32 @@ def test_a_server_does_not_store_later_damage_by_default(tmp_path, size):
             assert ".table" in str(error)
         else:
             assert is_intact
+
+
+@pytest.mark.parametrize("origin", ["checkpoint", "compact", "load", "reopen"])
+def test_verified_reads_do_not_depend_on_a_stored_filter(tmp_path, origin):
+    # A smaller load would write no table.
+    entries = {b"%05d" % n: random.Random(n).randbytes(1200) for n in range(KEYS)}
+    with contextlib.ExitStack() as stack:
+        db = stack.enter_context(corering.open(tmp_path, shards=1, verify_reads=True))
+        with db.load() if origin == "load" else contextlib.nullcontext(db) as target:
+            target.update(entries.items())
+        if origin == "reopen":
+            db.checkpoint()
+            db.close()
+            db = stack.enter_context(corering.open(tmp_path, verify_reads=True))
+        elif origin != "load":
+            getattr(db, origin)()
+        with max(tmp_path.glob("**/*.table")).open("r+b") as file:
+            stored = file.read()
+            file.seek(stored.index(entries[max(entries)]) // 4096 * 4096 + 4096)
+            file.write(bytes(len(stored) - file.tell()))
+        assert sum(db.get(key) != entries[key] for key in list(entries)[:-100]) == 0
+
+
+@pytest.mark.parametrize("at_owner", [False, True])
+@pytest.mark.parametrize("at_guest", [False, True])
+def test_a_guest_warns_if_the_owner_does_not_verify_reads(tmp_path, caplog, at_owner, at_guest):
+    with corering.open(tmp_path, shared=True, verify_reads=at_owner), corering.open(tmp_path, shared=True, verify_reads=at_guest) as guest:
+        guest.put(b"key", b"value")
+    assert any("verify_reads has no effect" in text for text in caplog.messages) == (at_guest and not at_owner)

@@ -13,7 +13,7 @@ use corering_format::manifest::{Manifest, TableMeta};
 use corering_format::staged_load::LoadId;
 use corering_lsm::compaction::{RunTarget, WriteExtent};
 use corering_lsm::file::TableIdentity;
-use corering_lsm::table_set::{Run, TableSet, open_table};
+use corering_lsm::table_set::{Run, TableSet, open_table_lazily};
 use corering_lsm::writer::{TableWriter, WriteBuffers};
 use corering_runtime::{Executor, LocalFuture, off_core};
 
@@ -76,9 +76,18 @@ impl TableManager {
     ) -> LocalFuture<'static, Result<(Run, WriteBuffers)>> {
         let (executor, fs, dir) = (Rc::clone(executor), Arc::clone(&self.home.fs), self.paths.tables.clone());
         let (db_id, shard) = (self.home.db_id, self.shard);
+        // Without a budget, the index and the filter are searched in the mapping.
+        let budget = self.home.options.verify_reads.then(|| self.block_caches.budget());
         Box::pin(async move {
             let (meta, buffers) = table.finish_for_reuse().await?;
-            let table = off_core(&*executor, move || open_table(&*fs, &dir, db_id, shard, &meta)).await?;
+            let open = move || {
+                let table = open_table_lazily(&*fs, &dir, db_id, shard, &meta)?;
+                if let Some(budget) = &budget {
+                    table.cache().charge_to(budget);
+                }
+                table.load_index().map(|()| table)
+            };
+            let table = off_core(&*executor, open).await?;
             Ok((Run::new(vec![table]), buffers))
         })
     }
