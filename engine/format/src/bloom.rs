@@ -176,6 +176,12 @@ impl<'a> BloomRef<'a> {
         self.groups.get(at..at + GROUP_LEN)
     }
 
+    /// The position of [`BloomRef::group`] in the encoded filter.
+    pub fn group_range(&self, hash: u64) -> Range<usize> {
+        let at = HEADER_LEN + group_of(hash, self.groups.len() / GROUP_LEN) * GROUP_LEN;
+        at..at + GROUP_LEN
+    }
+
     /// Returns false only if the key is not in the table.
     pub fn may_hold(&self, hash: u64) -> bool {
         let Some(group) = self.group(hash) else { return true };

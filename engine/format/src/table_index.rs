@@ -193,6 +193,13 @@ impl<'a> IndexRef<'a> {
         Some((handle, (Keyspace(u16_at(head, E_KEYSPACE)?), key, CommitTs(u64_at(head, E_TS)?))))
     }
 
+    /// The bytes from which entry `i` is decoded, given the count: its position, and itself.
+    pub fn entry_ranges(&self, i: usize) -> Option<[Range<usize>; 2]> {
+        let (start, (_, (_, key, _))) = (self.entry_at(i)?, self.entry(i)?);
+        let position = self.entries_end + i * OFFSET_LEN;
+        Some([position..position + OFFSET_LEN, start..start + E_LEN + key.len()])
+    }
+
     /// The offset of entry `i`.
     fn entry_at(&self, i: usize) -> Option<usize> {
         if i >= self.count {

@@ -111,7 +111,8 @@ impl Table {
 
     /// Fails with a miss if a read of the block would wait for the disk.
     pub(super) fn check_resident(&self, number: usize) -> Result<()> {
-        let Some(handle) = self.sections(OnMiss::Fail)?.block_handle(number) else { return Ok(()) };
+        self.sections(OnMiss::Fail)?;
+        let Some(handle) = self.known_handle(number) else { return Ok(()) };
         if self.is_in_memory(number) || self.map.is_resident(byte_range(handle)) {
             return Ok(());
         }
@@ -300,7 +301,8 @@ impl Table {
     /// Prefetches the start of a block, if it exists.
     pub(super) fn prefetch_block(&self, number: usize) {
         let cached = self.cache().peek(number).map(DecompressedBlock::bytes);
-        if let Some(bytes) = cached.or_else(|| Some(self.stored_bytes(self.known_handle(number)?))) {
+        let stored = || Some(self.stored_bytes(self.sections.get()?.fences.block_handle(number)?));
+        if let Some(bytes) = cached.or_else(stored) {
             prefetch_block_header(bytes);
         }
     }

@@ -1,8 +1,9 @@
-//! An SSTable on disk: its identity, its footer, and the search for a key's block.
+//! An SSTable on disk: its identity, its footer, and the damage found in it.
 //!
 //! Guards: no byte is used before its checksum is verified. Corruption errors name the file and the
 //! byte offset.
-//! Does not: load the index and the bloom filter (`sections.rs`), or read blocks (`block_reads.rs`).
+//! Does not: load the index and the bloom filter (`sections.rs`), search them (`index_lookup.rs`),
+//! or read blocks (`block_reads.rs`).
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -10,23 +11,21 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::{CommitTs, Keyspace, ShardId};
+use corering_base::ids::{Keyspace, ShardId};
 use corering_format::block::BlockId;
 use corering_format::bloom;
-use corering_format::bloom::BloomRef;
 use corering_format::damage::Damage;
 use corering_format::footer::{FOOTER_LEN, Footer, FooterFault, TABLE_VERSION};
 use corering_format::lost_keys::LostKeys;
 use corering_format::manifest::TableMeta;
-use corering_format::table_index::{BlockHandle, IndexEntry, IndexRef};
+use corering_format::table_index::BlockHandle;
 use corering_runtime::cipher::{Cipher, Decryptor, Purpose, TRAILER_LEN};
 
 use super::block_cache::BlockCache;
 pub use super::block_reads::ReadPurpose;
 use super::sections::Sections;
 pub use corering_base::layout::table_name as file_name;
-use corering_base::prefetch::prefetch;
-use corering_runtime::{File, LogScope, Mapping, OnMiss};
+use corering_runtime::{File, LogScope, Mapping};
 
 /// The identity that a table is expected to have when it is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -202,36 +201,6 @@ impl Table {
         damage.in_file(&self.path, base)
     }
 
-    pub(super) fn index(&self) -> Result<IndexRef<'_>> {
-        let section = self.sections(OnMiss::Wait)?.index();
-        IndexRef::reopen(section)
-            .ok_or_else(|| self.damaged(self.footer.index.start, Damage::new(0, "the index is missing")))
-    }
-
-    pub(super) fn index_entry<'a>(&self, index: &IndexRef<'a>, i: usize) -> Result<IndexEntry<'a>> {
-        index.entry(i).ok_or_else(|| self.damaged(self.footer.index.start, index.entry_damage(i)))
-    }
-
-    /// The offset and length of block `number`.
-    pub(super) fn block_handle(&self, number: usize) -> Result<BlockHandle> {
-        let outside = || Damage::new(0, format!("block {number} of {}", self.footer.blocks));
-        let handle = self.sections(OnMiss::Wait)?.block_handle(number);
-        handle.ok_or_else(|| self.damaged(self.footer.index.start, outside()))
-    }
-
-    /// Like [`Table::block_handle`], for a hint: `None` also if the index is not loaded.
-    #[inline]
-    pub(super) fn known_handle(&self, number: usize) -> Option<BlockHandle> {
-        self.sections.get()?.block_handle(number)
-    }
-
-    /// Returns false only if the last key of block `number` is not this key of the table.
-    pub(super) fn may_end_with(&self, number: usize, keyspace: Keyspace, key: &[u8]) -> bool {
-        let last = || self.index().ok()?.entry(number).map(|(_, (keyspace, last, _))| (keyspace, last));
-        self.sections.get().is_none_or(|sections| sections.fences.may_end_with(number, keyspace, key))
-            && last().is_none_or(|last| last == (keyspace, key))
-    }
-
     pub(super) fn block_id(&self, number: usize) -> BlockId {
         BlockId { db_id: self.footer.db_id, table_id: self.footer.meta.id, number: number as u32 }
     }
@@ -269,53 +238,6 @@ impl Table {
     pub fn damaged_blocks(&self) -> u64 {
         let count = |word: &AtomicU64| u64::from(word.load(Ordering::Relaxed).count_ones());
         if self.is_gap() { 1 } else { self.damaged.iter().map(count).sum() }
-    }
-
-    /// Returns the block with the first version at or after the given one, or the block count if
-    /// there is none. The key must be within the table's bounds.
-    pub(super) fn search(&self, keyspace: Keyspace, key: &[u8], ts: CommitTs) -> Result<usize> {
-        let fences = &self.sections(OnMiss::Wait)?.fences;
-        let candidates = if fences.is_empty() { 0..self.block_count() } else { fences.narrow(keyspace, key) };
-        if candidates.is_empty() {
-            return Ok(candidates.start);
-        }
-        let found = self.index()?.lower_bound(candidates, keyspace, key, ts);
-        found.map_err(|e| self.damaged(self.footer.index.start, e))
-    }
-
-    /// The block with the first version at or after the given one; `None` past the last block.
-    pub(super) fn block_for(&self, keyspace: Keyspace, key: &[u8], ts: CommitTs) -> Result<Option<usize>> {
-        if self.footer.meta.upper.cmp_key(keyspace, key).is_lt() {
-            return Ok(None);
-        }
-        if self.footer.meta.lower.cmp_key(keyspace, key).is_gt() {
-            return Ok(Some(0));
-        }
-        Ok(Some(self.search(keyspace, key, ts)?).filter(|number| *number < self.block_count()))
-    }
-
-    /// Prefetches the bloom filter bits and the row index bucket that a get will read.
-    pub(super) fn prefetch_filter(&self, hash: u64) {
-        self.cache.row_index().inspect(|index| index.prefetch(hash));
-        if let Some(group) = self.filter().group(hash) {
-            prefetch(group.as_ptr());
-        }
-    }
-
-    /// The bloom filter. Until it is loaded, it excludes no key.
-    #[inline]
-    pub(super) fn filter(&self) -> BloomRef<'_> {
-        BloomRef::reopen(self.sections.get().map_or(&[], Sections::bloom))
-    }
-
-    pub(super) fn may_hold(&self, hash: u64) -> bool {
-        self.filter().may_hold(hash)
-    }
-
-    /// The block that would contain a key within the table's bounds.
-    pub(super) fn block_of(&self, keyspace: Keyspace, key: &[u8]) -> Option<usize> {
-        // `get` loads the index, and reports any error.
-        self.sections.get().and_then(|_| self.search(keyspace, key, CommitTs::MAX).ok())
     }
 
     /// [`bloom::hash`], for `get`.

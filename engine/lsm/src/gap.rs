@@ -40,8 +40,9 @@ const SHOWN_KEY_LEN: usize = 256;
 pub struct SourceTable(Option<Arc<Table>>);
 
 impl SourceTable {
-    fn filter(&self) -> Option<BloomRef<'_>> {
-        self.0.as_ref().map(|table| table.filter())
+    /// Fails if it is damaged, because [`Gap::covers`] may then have covered intact keys.
+    fn filter(&self) -> Result<Option<BloomRef<'_>>> {
+        self.0.as_ref().map(|table| table.intact_filter()).transpose()
     }
 
     fn is_same_table(&self, other: &SourceTable) -> bool {
@@ -92,8 +93,7 @@ impl Gap {
     /// The gap of an unreadable block, taken from the table's index. `None` if the block has only
     /// older versions of a key that starts in an earlier block.
     pub fn from_block(table: &Arc<Table>, number: usize) -> Result<Option<Gap>> {
-        let index = table.index()?;
-        let last = |number| table.index_entry(&index, number).map(|(_, (keyspace, key, _))| (keyspace, key.to_vec()));
+        let last = |number| table.index_entry(number).map(|(_, (keyspace, key, _))| (keyspace, key.to_vec()));
         let meta = table.meta();
         let lower = match number.checked_sub(1) {
             Some(before) => successor(last(before)?),
@@ -125,7 +125,7 @@ impl Gap {
     pub fn covers(&self, keyspace: Keyspace, key: &[u8]) -> bool {
         (self.lower.0, &self.lower.1[..]) <= (keyspace, key)
             && (keyspace, key) <= (self.upper.0, &self.upper.1[..])
-            && self.source.filter().is_none_or(|filter| filter.may_hold(bloom::hash(keyspace, key)))
+            && self.source.0.as_ref().is_none_or(|table| table.may_hold(bloom::hash(keyspace, key)))
     }
 
     /// Whether the versions of the key that remain in the gap's own source are stale.
@@ -282,7 +282,7 @@ async fn write_with_block(
     let TableIdentity { db_id, id, .. } = identity;
     let mut index = IndexBuilder::default();
     index.push(BlockHandle { at: 0, len: block.len() as u32 }, (gap.upper.0, &gap.upper.1, CommitTs::ZERO));
-    let filter = match gap.source.filter() {
+    let filter = match gap.source.filter()? {
         Some(filter) => BloomBuilder::copy_of(filter, db_id, id),
         None => {
             let mut filter = BloomBuilder::new(1, db_id, id);

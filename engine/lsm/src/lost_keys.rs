@@ -23,10 +23,11 @@ pub(super) const YIELD_KEYS: u64 = 256;
 /// The lost keys that a gap table records, or that a damaged table lacks. A damaged table is read
 /// completely.
 pub(super) async fn lost_keys_of(executor: &dyn Executor, table: &Arc<Table>) -> Result<Option<LostKeys>> {
+    let filter = table.intact_filter()?;
     if table.is_gap() {
         return Ok(table.recorded_lost_keys());
     }
-    let mut lost = LostKeys { count: table.meta().keys, bits: table.filter().groups().to_vec() };
+    let mut lost = LostKeys { count: table.meta().keys, bits: filter.groups().to_vec() };
     let mut cursor = Source::Run(Run::new(vec![Arc::clone(table)])).cursor()?;
     cursor.skip_damaged_blocks();
     cursor.seek(Keyspace(0), &[])?;

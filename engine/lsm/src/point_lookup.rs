@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
-use corering_format::bloom::BloomRef;
 use corering_format::table_index::BlockHandle;
 use corering_runtime::OnMiss;
 
@@ -50,12 +49,6 @@ impl Table {
         let number = self.search(keyspace, key, at)?;
         self.prefetch_block(number);
         self.get_in_block(number, keyspace, key, hash, at, on_miss)
-    }
-
-    /// Like [`Table::may_hold`], but loads the filter if needed.
-    #[inline(always)]
-    pub(super) fn filter_admits(&self, hash: u64, on_miss: OnMiss) -> Result<bool> {
-        Ok(BloomRef::reopen(self.sections(on_miss)?.bloom()).may_hold(hash))
     }
 
     /// Same as [`Table::get`], if the row index has the result. The key may be out of bounds.
@@ -131,7 +124,7 @@ impl Table {
         at: CommitTs,
         on_miss: OnMiss,
     ) -> Result<Lookup<'_>> {
-        let Some(handle) = self.known_handle(number) else { return Ok(Lookup::Missing) };
+        let Some(handle) = self.found_handle(number)? else { return Ok(Lookup::Missing) };
         self.sample_residency(handle, number, hash);
         let block = if let Some(cached) = self.cache().get(number) {
             self.index_block_if_hot(handle, number)?;

@@ -25,7 +25,7 @@ impl Table {
     pub fn check_blocks(&self, first: usize, upto: u64) -> Result<usize> {
         self.load_index()?;
         let mut number = first;
-        while let Some(handle) = self.known_handle(number).filter(|handle| end_of(*handle) <= upto) {
+        while let Some(handle) = self.found_handle(number)?.filter(|handle| end_of(*handle) <= upto) {
             self.prefetch_block(number + 1);
             self.check_crc(self.stored_bytes(handle), handle, number)?;
             self.set_checked(number, true);

@@ -111,7 +111,7 @@ impl Table {
             return Ok(Lookup::Missing);
         }
         let number = self.search(keyspace, key, at)?;
-        let Some(handle) = self.known_handle(number) else { return Ok(Lookup::Missing) };
+        let Some(handle) = self.found_handle(number)? else { return Ok(Lookup::Missing) };
         let (block, damaged) =
             (self.block_uncached(handle, number, on_miss)?, |damage| self.damaged(handle.at, damage));
         if block.block().find(keyspace, key, hash, at).map_err(damaged)?.is_none() {

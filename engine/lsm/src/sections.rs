@@ -1,21 +1,23 @@
 //! A table's index and bloom filter, and the fence pointers that are built from the index.
 //!
 //! Guards: both sections are verified before their first use. They are copied into memory while
-//! the budget allows, and otherwise read in place, where the kernel can evict them. Once the budget
-//! is used up, a table gets no fence pointers either.
+//! the budget allows, and otherwise read in place, where the kernel can evict them. A lookup in place
+//! verifies the bytes that its result depends on. Once the budget is used up, a table gets no fence
+//! pointers either.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 
 use corering_base::error::{Error, Result};
 use corering_format::bloom::BloomRef;
 use corering_format::encrypted_record::NOT_AUTHENTIC;
-use corering_format::table_index::{BlockHandle, IndexRef};
+use corering_format::table_index::{IndexEntry, IndexRef};
 use corering_runtime::cipher::Purpose;
 use corering_runtime::{Mapping, OnMiss};
 
 use super::block_cache::IndexReservation;
+use super::chunk_checksums::ChunkChecksums;
 use super::fence::Fences;
 use super::file::Table;
 
@@ -29,24 +31,50 @@ pub(super) struct Sections {
     /// `None` for a table that no shard serves.
     reservation: Option<IndexReservation>,
     is_rebuilt: bool,
+    /// `None` for a copy.
+    in_place: Option<Box<InPlace>>,
+}
+
+/// What sections need that are read in the table's mapping.
+struct InPlace {
+    checksums: ChunkChecksums,
+    blocks: usize,
+    /// Answers the lookups that meet damage. A failure is kept too, since each attempt reads the table.
+    rebuilt: OnceLock<Result<Sections>>,
 }
 
 impl Sections {
     fn in_memory(index: Vec<u8>, bloom: Vec<u8>, reservation: Option<IndexReservation>) -> Sections {
         let (middle, end) = (index.len(), index.len() + bloom.len());
         let (bytes, fences) = (Arc::new([index, bloom].concat()), Fences::default());
-        Sections { bytes, index: 0..middle, bloom: middle..end, fences, reservation, is_rebuilt: false }
+        Sections { bytes, index: 0..middle, bloom: middle..end, fences, reservation, is_rebuilt: false, in_place: None }
     }
 
-    #[inline]
-    pub fn block_handle(&self, number: usize) -> Option<BlockHandle> {
-        self.fences.block_handle(number).or_else(|| self.handle_in_index(number))
+    #[inline(always)]
+    pub fn is_in_place(&self) -> bool {
+        self.in_place.is_some()
     }
 
-    #[cold]
-    #[inline(never)]
-    fn handle_in_index(&self, number: usize) -> Option<BlockHandle> {
-        Some(IndexRef::reopen(self.index())?.entry(number)?.0)
+    fn is_intact(&self, section: &Range<usize>, bytes: Range<usize>) -> bool {
+        let bytes = section.start + bytes.start..section.start + bytes.end;
+        self.in_place.as_ref().is_none_or(|it| it.checksums.match_at(&self.bytes, bytes))
+    }
+
+    pub fn is_filter_intact(&self, bytes: Range<usize>) -> bool {
+        self.is_intact(&self.bloom, bytes)
+    }
+
+    /// `None` if the entry does not exist or is damaged.
+    pub fn entry(&self, number: usize) -> Option<IndexEntry<'_>> {
+        let index = IndexRef::reopen(self.index())?;
+        let Some(in_place) = &self.in_place else { return index.entry(number) };
+        let is_intact = index.count() == in_place.blocks
+            && index.entry_ranges(number)?.into_iter().all(|bytes| self.is_intact(&self.index, bytes));
+        index.entry(number).filter(|_| is_intact)
+    }
+
+    pub fn rebuilt(&self) -> Option<&Sections> {
+        self.in_place.as_ref()?.rebuilt.get()?.as_ref().ok()
     }
 
     #[inline]
@@ -94,9 +122,15 @@ impl Table {
         Ok(())
     }
 
+    /// Verifies the index and the bloom filter without keeping them.
+    pub fn check_index(&self) -> Result<()> {
+        self.read_sections(None).map(drop)
+    }
+
     /// Whether the file is damaged outside its blocks, so that a compaction can replace it without a loss.
     pub fn needs_replacement(&self) -> bool {
-        self.outlives_file.load(Relaxed) || self.sections.get().is_some_and(|sections| sections.is_rebuilt)
+        self.outlives_file.load(Relaxed)
+            || self.sections.get().is_some_and(|it| it.is_rebuilt || it.rebuilt().is_some())
     }
 
     /// Records that the file is missing, or damaged outside its blocks. It may wait for the disk.
@@ -104,8 +138,12 @@ impl Table {
         // Its blocks may have changed too.
         self.checked.iter().for_each(|word| word.store(0, Relaxed));
         let has_blocks = self.map.read(self.data_len().saturating_sub(1) as usize, &mut [0]).is_ok();
+        // A lookup in a truncated mapping would raise SIGBUS.
+        let has_whole_file = || self.map.read(self.map.len() - 1, &mut [0]).is_ok();
         // With a damaged index, a compaction would lose blocks that the next open can find.
-        let is_intact = |it: &Sections| !Arc::ptr_eq(&it.bytes, &self.map) || self.read_sections(None).is_ok();
+        let is_intact = |it: &Sections| {
+            !it.is_in_place() || self.check_index().is_ok() || (has_whole_file() && self.rebuilt_sections(it).is_ok())
+        };
         let is_readable = !self.is_gap() && has_blocks && self.sections(OnMiss::Wait).is_ok_and(is_intact);
         self.outlives_file.store(is_readable, Relaxed);
         let remedy = if is_readable { "; a compaction will replace it" } else { "" };
@@ -114,6 +152,18 @@ impl Table {
 
     fn reserve_for_sections(&self) -> Option<IndexReservation> {
         self.cache().reserve_for_index(self.block_count() as u64 * Fences::BYTES_PER_BLOCK, self.index_bytes())
+    }
+
+    /// A copy for a lookup that has met damage in `sections`. The first call reads the whole table.
+    #[cold]
+    pub(super) fn rebuilt_sections<'a>(&self, sections: &'a Sections) -> Result<&'a Sections> {
+        let damage = || Error::corrupt(self.path(), self.footer().index.start, "the index or the filter is damaged");
+        let rebuilt = &sections.in_place.as_ref().filter(|_| !self.is_gap()).ok_or_else(damage)?.rebuilt;
+        let result = rebuilt.get().unwrap_or_else(|| {
+            let result = self.rebuild_sections(damage()).map_err(|error| self.record_damage(0, error));
+            rebuilt.get_or_init(|| result)
+        });
+        result.as_ref().map_err(Error::clone)
     }
 
     /// Replaces sections that are damaged. The database is open already, and its compactions must go on.
@@ -145,6 +195,8 @@ impl Table {
             return self.with_fences(Sections::in_memory(index, bloom, reservation));
         }
         self.map.populate(index.start..bloom.end).map_err(|error| self.read_error(footer.index.start, error))?;
+        // Before the verification, so that they cannot include damage.
+        let checksums = ChunkChecksums::new(&self.map, index.start..bloom.end);
         self.with_fences(Sections {
             bytes: Arc::clone(&self.map),
             index,
@@ -152,6 +204,7 @@ impl Table {
             fences: Fences::default(),
             reservation,
             is_rebuilt: false,
+            in_place: Some(Box::new(InPlace { checksums, blocks: self.block_count(), rebuilt: OnceLock::new() })),
         })
     }
 
@@ -167,7 +220,7 @@ impl Table {
         }
         let mut fenced = Vec::with_capacity(blocks);
         for i in 0..blocks {
-            let (handle, (keyspace, key, _)) = self.index_entry(&index, i)?;
+            let (handle, (keyspace, key, _)) = self.entry_in(&index, i)?;
             fenced.push((handle, (keyspace, key)));
             if handle.at.checked_add(u64::from(handle.len)).is_none_or(|end| end > footer.data_len) {
                 let what = format!("block {i} extends past the data section: {handle:?}");

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -35,7 +35,24 @@ struct Disk {
     failing_sync: Option<u64>,
     /// The write with this number is short.
     short_write: Option<u64>,
+    mappings: Vec<(PathBuf, Weak<MemMapping>)>,
 }
+
+/// A file's bytes when it was mapped, until they are damaged.
+struct MemMapping {
+    mapped: Vec<u8>,
+    damaged: OnceLock<Vec<u8>>,
+}
+
+impl std::ops::Deref for MemMapping {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        self.damaged.get().unwrap_or(&self.mapped)
+    }
+}
+
+impl corering_runtime::Mapped for MemMapping {}
 
 /// A clone is another handle to the same files.
 #[derive(Clone, Default)]
@@ -73,6 +90,13 @@ impl MemFs {
 
     pub fn contents(&self, path: &Path) -> Vec<u8> {
         self.disk.lock().unwrap().files[path].lock().unwrap().clone()
+    }
+
+    /// Changes what the newest mapping of a file shows, as a reload from a damaged disk would.
+    pub fn damage_mapping(&self, path: &Path, bytes: Vec<u8>) {
+        let disk = self.disk.lock().unwrap();
+        let (_, mapping) = disk.mappings.iter().rfind(|(mapped, _)| mapped == path).unwrap();
+        mapping.upgrade().unwrap().damaged.set(bytes).unwrap();
     }
 
     pub fn put(&self, path: &Path, bytes: Vec<u8>) {
@@ -116,7 +140,9 @@ impl File for MemFile {
         Ok(())
     }
     fn map(&self) -> io::Result<Mapping> {
-        Ok(Arc::new(self.bytes.lock().unwrap().clone()))
+        let mapping = Arc::new(MemMapping { mapped: self.bytes.lock().unwrap().clone(), damaged: OnceLock::new() });
+        self.disk.lock().unwrap().mappings.push((self.path.clone(), Arc::downgrade(&mapping)));
+        Ok(mapping)
     }
     fn as_any(&self) -> &dyn Any {
         self

@@ -86,7 +86,7 @@ fn version_at_byte(table: &Table, at: u64) -> Result<Version<'_>> {
         let middle = number.midpoint(end);
         if table.block_handle(middle)?.at <= at { number = middle } else { end = middle }
     }
-    Ok(table.index_entry(&table.index()?, number)?.1)
+    Ok(table.index_entry(number)?.1)
 }
 
 /// Whether a sorted run has a reference to this version's value, or may have one.
@@ -100,7 +100,7 @@ fn is_referenced(tables: &TableSet, (keyspace, key, ts): Version<'_>) -> bool {
             return Ok(false);
         }
         let number = table.search(keyspace, key, ts)?;
-        let Some(handle) = table.known_handle(number) else { return Ok(false) };
+        let Some(handle) = table.found_handle(number)? else { return Ok(false) };
         table.recheck(handle, number)?;
         let block = table.block_for_iteration(handle, number, ReadPurpose::Background)?;
         let found = block.block().find(keyspace, key, hash, ts).map_err(|damage| table.damaged(handle.at, damage))?;
@@ -124,14 +124,14 @@ pub fn sample_unreferenced(tables: &TableSet, table: &Table) -> Result<u64> {
 pub struct LiveValue {
     table: Arc<Table>,
     number: usize,
+    version: (Keyspace, Box<[u8]>, CommitTs),
     /// Its length on disk.
     pub bytes: u64,
 }
 
 impl LiveValue {
     fn version(&self) -> Version<'_> {
-        let entry = self.table.index().ok().and_then(|index| index.entry(self.number));
-        entry.expect("the index was read when the value was listed").1
+        (self.version.0, &self.version.1, self.version.2)
     }
 
     /// Rereads the value, and fails if it is damaged.
@@ -148,11 +148,12 @@ impl LiveValue {
 
 /// Lists those values in some blocks of a value table that a reference in `tables` needs.
 pub fn live_values(tables: &TableSet, table: &Arc<Table>, blocks: Range<usize>) -> Result<Vec<LiveValue>> {
-    let (index, mut live) = (table.index()?, Vec::new());
+    let mut live = Vec::new();
     for number in blocks.start..blocks.end.min(table.block_count()) {
-        let (handle, version) = table.index_entry(&index, number)?;
+        let (handle, version @ (keyspace, key, ts)) = table.index_entry(number)?;
         if is_referenced(tables, version) {
-            live.push(LiveValue { table: Arc::clone(table), number, bytes: handle.len.into() });
+            let version = (keyspace, key.into(), ts);
+            live.push(LiveValue { table: Arc::clone(table), number, version, bytes: handle.len.into() });
         }
     }
     Ok(live)

@@ -128,8 +128,8 @@ impl ValueTables {
             let table = &slot.run.tables()[0];
             if table.meta().may_hold(keyspace, key) && table.filter_admits(hash, on_miss)? {
                 let number = table.search(keyspace, key, ts)?;
-                if let Some((handle, _)) = table.index()?.entry(number).filter(|(_, last)| *last == (keyspace, key, ts))
-                {
+                let entry = (number < table.block_count()).then(|| table.index_entry(number)).transpose()?;
+                if let Some((handle, _)) = entry.filter(|(_, last)| *last == (keyspace, key, ts)) {
                     table.sample_residency(handle, number, hash);
                     return Ok((table, number));
                 }

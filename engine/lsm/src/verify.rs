@@ -76,7 +76,7 @@ impl Table {
         bloom: &BloomRef<'_>,
         totals: &mut EntryTotals,
     ) -> Result<u64> {
-        let (handle, last) = self.index_entry(index, number)?;
+        let (handle, last) = self.entry_in(index, number)?;
         let opened = self.reread_block(handle, number)?;
         let alignment = if is_compressed(self.stored_bytes(handle)) { 1 } else { corering_runtime::BLOCK as u64 };
         if handle.at != begin.next_multiple_of(alignment) {

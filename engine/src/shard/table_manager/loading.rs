@@ -76,16 +76,12 @@ impl TableManager {
     ) -> LocalFuture<'static, Result<(Run, WriteBuffers)>> {
         let (executor, fs, dir) = (Rc::clone(executor), Arc::clone(&self.home.fs), self.paths.tables.clone());
         let (db_id, shard) = (self.home.db_id, self.shard);
-        // Without a budget, the index and the filter are searched in the mapping.
-        let budget = self.home.options.verify_reads.then(|| self.block_caches.budget());
         Box::pin(async move {
             let (meta, buffers) = table.finish_for_reuse().await?;
             let open = move || {
                 let table = open_table_lazily(&*fs, &dir, db_id, shard, &meta)?;
-                if let Some(budget) = &budget {
-                    table.cache().charge_to(budget);
-                }
-                table.load_index().map(|()| table)
+                // Temporary runs must not use up the budget, so the first reader loads the index.
+                table.check_index().map(|()| table)
             };
             let table = off_core(&*executor, open).await?;
             Ok((Run::new(vec![table]), buffers))
