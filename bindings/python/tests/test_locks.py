@@ -712,6 +712,15 @@ def test_a_helper_thread_does_not_guard_with_the_next_holders_token(db: corering
             helper.submit(lock.release).result()
 
 
+def test_a_second_release_warns_that_it_may_free_a_successors_hold(db: corering.Database) -> None:
+    lock = db.lock("l")
+    assert lock.acquire() and lock.release()
+    with ThreadPoolExecutor(1) as rival:
+        assert rival.submit(lock.acquire).result()
+        with pytest.warns(RuntimeWarning, match="for each hold"):
+            lock.release()
+
+
 @pytest.mark.parametrize("kind", ["lock", "semaphore"])
 def test_a_block_releases_only_its_own_hold(db: corering.Database, kind: str) -> None:
     lock = db.lock("l") if kind == "lock" else db.semaphore("l", 1)

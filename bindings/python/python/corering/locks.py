@@ -545,7 +545,8 @@ class Lock:
         held the lock since.
         """
         holds = list(self._holds)
-        if self._is_exclusive and len(holds) > 1 and all(hold.thread is not self._thread() for hold in holds):
+        is_ambiguous = self._is_exclusive and max(len(holds), len(self._acquirers)) > 1
+        if is_ambiguous and holds and all(hold.thread is not self._thread() for hold in holds):
             warn(_AMBIGUOUS)
         return self._release(self._hold_to_release)
 
