@@ -122,6 +122,16 @@ impl Table {
         Ok(())
     }
 
+    /// Loads the index and the bloom filter as a read does: damaged ones are rebuilt if possible.
+    pub fn load_or_rebuild_index(&self) -> Result<()> {
+        self.sections(OnMiss::Wait).map(drop)
+    }
+
+    /// Whether a block was found damaged, and so was the index or the filter.
+    pub fn is_beyond_rebuild(&self) -> bool {
+        self.is_beyond_rebuild.load(Relaxed)
+    }
+
     /// Verifies the index and the bloom filter without keeping them.
     pub fn check_index(&self) -> Result<()> {
         self.read_sections(None).map(drop)
@@ -166,9 +176,9 @@ impl Table {
         result.as_ref().map_err(Error::clone)
     }
 
-    /// Replaces sections that are damaged. The database is open already, and its compactions must go on.
+    /// Replaces sections that are damaged. They hold nothing that the blocks lack.
     fn rebuild_sections(&self, damage: Error) -> Result<Sections> {
-        let rebuilt = if self.is_beyond_rebuild.load(Relaxed) { None } else { self.index_from_blocks()? };
+        let rebuilt = if self.is_beyond_rebuild() { None } else { self.index_from_blocks()? };
         let Some((index, bloom)) = rebuilt else {
             self.is_beyond_rebuild.store(true, Relaxed);
             return Err(self.record_damage(0, damage));

@@ -172,7 +172,14 @@ impl ShardTasks {
         let due =
             || Some(self.table_manager.tables().tables().find(|table| table.needs_replacement())?.path().to_owned());
         // A replica is rebuilt from its peer instead.
-        if due().is_none() || self.handle.with_core(|core| core.is_read_only() || core.has_intact_peer) {
+        if self.handle.with_core(|core| core.is_read_only() || core.has_intact_peer) {
+            return Ok(());
+        }
+        if let Some(table) = self.table_manager.tables().tables().find(|table| table.is_beyond_rebuild()) {
+            let what = "a block and the index are damaged, so the next open may fail; use `corering salvage`";
+            return Err(Error::corrupt(table.path(), 0, what));
+        }
+        if due().is_none() {
             return Ok(());
         }
         tracing::warn!(shard = self.handle.view.id.0, "replacing a damaged SSTable before closing");

@@ -174,12 +174,13 @@ fn a_backup_that_has_lost_all_large_values_keeps_the_manifest_version_of_referen
 }
 
 #[test]
-fn an_index_that_is_found_damaged_after_the_open_is_rebuilt() {
+fn a_damaged_index_is_rebuilt_during_or_after_the_open() {
     let key = EncryptionKey::new([7; 32]);
-    for (compression, key) in [(Compression::None, None), (Compression::Lz4, None), (Compression::Lz4, Some(key))] {
+    let storage = [(Compression::None, None), (Compression::Lz4, None), (Compression::Lz4, Some(key))];
+    for ((compression, key), bytes_at_open) in storage.into_iter().flat_map(|it| [(it.clone(), 0), (it, 1 << 20)]) {
         let dir = tempfile::tempdir().unwrap();
         let mut options = Options { compression, encryption_key: key.clone(), ..options(1) };
-        options.limits.index_bytes_at_open = 0;
+        options.limits.index_bytes_at_open = bytes_at_open;
         let engine = Engine::open(dir.path(), options.clone()).unwrap();
         let rows = fill(&engine);
         engine.close().unwrap();
@@ -192,11 +193,32 @@ fn an_index_that_is_found_damaged_after_the_open_is_rebuilt() {
         assert!(!check_with_key(dir.path(), key.as_ref(), &mut |_| ()).unwrap().is_clean());
         let engine = Engine::open(dir.path(), options).unwrap();
         assert_has(&engine, &rows);
-        assert!(engine.client().table_damage().is_some());
-        engine.compact().unwrap();
-        assert_has(&engine, &rows);
+        // After an open that has found the damage, the tables are replaced without a request.
+        if bytes_at_open == 0 {
+            assert!(engine.client().table_damage().is_some());
+            engine.compact().unwrap();
+            assert_has(&engine, &rows);
+        }
         engine.close().unwrap();
         let report = check_with_key(dir.path(), key.as_ref(), &mut |_| ()).unwrap();
         assert!(report.is_clean(), "{report}");
     }
+}
+
+#[test]
+fn a_close_reports_a_table_whose_index_cannot_be_rebuilt() {
+    let (dir, mut lazy) = (tempfile::tempdir().unwrap(), options(1));
+    lazy.limits.index_bytes_at_open = 0;
+    let engine = Engine::open(dir.path(), lazy.clone()).unwrap();
+    fill(&engine);
+    engine.close().unwrap();
+    let (path, in_block) = find(dir.path(), &value(7, 0)).remove(0);
+    let file = std::fs::File::options().write(true).open(&path).unwrap();
+    for at in [in_block, file.metadata().unwrap().len() - FOOTER_LEN as u64 - 4096 + 20] {
+        file.write_all_at(&[0xff; 16], at).unwrap();
+    }
+    let engine = Engine::open(dir.path(), lazy).unwrap();
+    assert!(engine.client().get(KS, &[7]).is_err());
+    assert!(engine.close().unwrap_err().to_string().contains("corering salvage"));
+    assert!(Engine::open(dir.path(), options(1)).is_err());
 }

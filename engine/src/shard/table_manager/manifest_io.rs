@@ -56,7 +56,7 @@ pub(super) fn load_newest_indexes(tables: &TableSet, bytes_max: u64) -> Result<(
         bytes += table.index_bytes();
         bytes <= bytes_max
     };
-    tables.tables().take_while(is_within_limit).try_for_each(|table| table.load_index())
+    tables.tables().take_while(is_within_limit).try_for_each(|table| table.load_or_rebuild_index())
 }
 
 pub(super) fn open_run(home: &ShardEnv, shard: ShardId, metas: &[TableMeta]) -> Result<Run> {
