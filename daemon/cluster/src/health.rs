@@ -34,6 +34,15 @@ const PACKET_BYTES_MAX: u32 = 9216;
 /// A node that can connect sends several checks in this time.
 const CHECK_OVERDUE: Duration = Duration::from_secs(3);
 
+/// A node stores entries before it has opened its tables. It reports their damage within this time of its start.
+const OPEN_AND_REPORT: Duration = Duration::from_secs(1);
+
+/// Zero, unless another node has just started.
+pub(super) fn time_until_damage_is_known(node: &Node) -> Duration {
+    let starts = node.peers.others().into_iter().filter_map(|(_, info)| node.peers.peer(&info.key).run_seen_at);
+    starts.max().map_or(Duration::ZERO, |latest| OPEN_AND_REPORT.saturating_sub(latest.elapsed()))
+}
+
 /// Pads a message to a whole packet, so that a check fails on a path that drops those.
 pub(super) fn fill_packet(mut message: Value, socket: &TcpStream) -> Value {
     let packet = socket2::SockRef::from(socket).tcp_mss().ok().filter(|bytes| *bytes <= PACKET_BYTES_MAX).unwrap_or(0);
@@ -143,7 +152,9 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     {
         node.groups.note_restart(number);
     }
-    peers.update_peer(from, |peer| peer.run = run);
+    if before.run != run {
+        peers.update_peer(from, |peer| (peer.run, peer.run_seen_at) = (run, Some(Instant::now())));
+    }
     record_members(node, message);
     relay::record_versions(node, &message["rights"]);
     peers.record_greeting(from, message);

@@ -100,6 +100,18 @@ pub fn await_caught_up(node: &Node) -> Result<(RaftStatus, Vec<ReplicaId>), Refu
 /// Like [`await_caught_up`], before `leaving` is stopped. Heartbeats pass a hanging disk, and a link that
 /// drops large packets. So each replica must store a new entry, and each other node pass a new health check.
 pub fn await_working(node: &Node, leaving: Option<NodeId>) -> Result<(RaftStatus, Vec<ReplicaId>), Refusal> {
+    std::thread::sleep(health::time_until_damage_is_known(node));
+    let found = find_working(node, leaving)?;
+    // The health checks may have revealed a restart.
+    let left = health::time_until_damage_is_known(node);
+    if left.is_zero() {
+        return Ok(found);
+    }
+    std::thread::sleep(left);
+    find_working(node, leaving)
+}
+
+fn find_working(node: &Node, leaving: Option<NodeId>) -> Result<(RaftStatus, Vec<ReplicaId>), Refusal> {
     let before = node.root_group.status();
     // Every release accepts this entry. It is refused only while others are on their way, or the leader changes.
     let _ = node.root_group.change_members(&before, before.members.clone());

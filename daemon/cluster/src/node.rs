@@ -672,7 +672,11 @@ impl NodeRunner {
         let open = || Replica::open(Arc::clone(&self.host), self.options.clone(), Arc::clone(group));
         let opened = match open().await {
             Err(error @ Error::InvalidArgument { .. }) => {
-                convert_to_replica(&self.host, self.options.clone()).await.map_err(|_| error)?;
+                match convert_to_replica(&self.host, self.options.clone()).await {
+                    // It is a replica already.
+                    Err(Error::InvalidArgument { .. }) => return Err(error),
+                    converted => converted?,
+                }
                 open().await
             }
             opened => opened,

@@ -206,9 +206,10 @@ fn has_older_leader(matches: &ArgMatches) -> bool {
 /// either way, so a timeout or a user who may not read the status is no failure.
 fn await_restart(matches: &ArgMatches) {
     let deadline = Instant::now() + RETRY_TIMEOUT;
-    while call(matches, &["CLUSTER", "STATUS"]).is_err_and(|failure| !failure.message.contains("NOPERM"))
-        && Instant::now() < deadline
-    {
+    while call(matches, &["CLUSTER", "STATUS"]).is_err_and(|failure| !failure.message.contains("NOPERM")) {
+        if Instant::now() >= deadline {
+            return exit::warn(&format!("the server has not restarted within {RETRY_TIMEOUT:?}; see its log"));
+        }
         std::thread::sleep(RETRY_DELAY);
     }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use corering_engine::format::footer::FOOTER_LEN;
 use corering_proof::disk::{DiskSpec, SmallDisk};
 use corering_resp::Value;
 
@@ -301,6 +302,63 @@ fn a_replica_with_a_corrupt_table_is_rebuilt_from_a_healthy_one() {
     cluster.await_voters(NODES);
     transfer_leadership(&cluster, 1);
     assert!((0..KEYS).all(|n| has_value(&cluster, n, LEN)), "{}", cluster.logs());
+}
+
+/// Flips a bit in the filter, or else in the footer, of each table.
+fn damage_table_ends(dir: &Path, in_filter: bool) {
+    let tables =
+        Vec::from_iter(files_in(dir).into_iter().filter(|it| it.extension().is_some_and(|end| end == "table")));
+    assert!(!tables.is_empty());
+    for table in tables {
+        let bytes = std::fs::read(&table).unwrap();
+        let footer = bytes.len() - FOOTER_LEN;
+        let at = if in_filter { bytes[..footer].iter().rposition(|byte| *byte != 0).unwrap() } else { footer + 40 };
+        std::fs::File::options().write(true).open(&table).unwrap().write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
+    }
+}
+
+fn standalone_with_a_table() -> Cluster {
+    let mut cluster = Cluster::unstarted(&[]);
+    cluster.start(0, &[]);
+    assert!(!Client::connect(cluster.port(0)).call(&[b"SET".to_vec(), b"key:0".to_vec(), value(0, 100)]).is_error());
+    cluster.stop(0);
+    cluster.start(0, &[]);
+    cluster
+}
+
+#[test]
+fn a_damaged_filter_stops_neither_cluster_start_nor_the_only_node() {
+    let mut cluster = standalone_with_a_table();
+    damage_table_ends(&cluster.dir(0), true);
+    cluster.invitation("start");
+    until("the node serves", || has_value(&cluster, 0, 100));
+    cluster.stop(0);
+    damage_table_ends(&cluster.dir(0), true);
+    cluster.start(0, &[]);
+    until("the node serves again", || has_value(&cluster, 0, 100));
+}
+
+#[test]
+fn cluster_start_names_a_table_that_does_not_open() {
+    let mut cluster = standalone_with_a_table();
+    damage_table_ends(&cluster.dir(0), false);
+    assert!(!Client::connect(cluster.port(0)).cmd("CLUSTER START").is_error());
+    let mut node = cluster.nodes[0].take().unwrap();
+    assert!(node.wait().code() == Some(2) && node.log_text().contains(".table"), "{}", node.log_text());
+}
+
+#[test]
+fn drain_does_not_count_on_a_node_that_has_just_restarted_with_damage() {
+    for in_filter in [false, true] {
+        let mut cluster = Cluster::bootstrap_after(&[], |cluster| Client::connect(cluster.port(0)).ok("SET key value"));
+        cluster.stop(1);
+        damage_table_ends(&cluster.dir(1), in_filter);
+        cluster.start(1, &[]);
+        until("node 2 may be stopped", || cluster.run(&["cluster", "drain", "2"]).is_ok());
+        cluster.stop(2);
+        until("node 1 is rebuilt", || log(&cluster, 1).matches("joined the cluster").count() == 2);
+        until("writes go on", || !set(&cluster, 0, 100).is_error());
+    }
 }
 
 /// Damages the blocks that have the word `MARKED`. The tables must not be compressed.
