@@ -193,11 +193,11 @@ impl<'a> IndexRef<'a> {
         Some((handle, (Keyspace(u16_at(head, E_KEYSPACE)?), key, CommitTs(u64_at(head, E_TS)?))))
     }
 
-    /// The bytes from which entry `i` is decoded, given the count: its position, and itself.
-    pub fn entry_ranges(&self, i: usize) -> Option<[Range<usize>; 2]> {
-        let (start, (_, (_, key, _))) = (self.entry_at(i)?, self.entry(i)?);
+    /// Entry `i`, and the bytes from which it is decoded, given the count: its position, and itself.
+    pub fn entry_with_ranges(&self, i: usize) -> Option<(IndexEntry<'a>, [Range<usize>; 2])> {
+        let (start, entry @ (_, (_, key, _))) = (self.entry_at(i)?, self.entry(i)?);
         let position = self.entries_end + i * OFFSET_LEN;
-        Some([position..position + OFFSET_LEN, start..start + E_LEN + key.len()])
+        Some((entry, [position..position + OFFSET_LEN, start..start + E_LEN + key.len()]))
     }
 
     /// The offset of entry `i`.

@@ -39,8 +39,8 @@ pub(super) struct Sections {
 struct InPlace {
     checksums: ChunkChecksums,
     blocks: usize,
-    /// Answers the lookups that meet damage. A failure is kept too, since each attempt reads the table.
-    rebuilt: OnceLock<Result<Sections>>,
+    /// Answers the lookups that meet damage.
+    rebuilt: OnceLock<Sections>,
 }
 
 impl Sections {
@@ -68,13 +68,12 @@ impl Sections {
     pub fn entry(&self, number: usize) -> Option<IndexEntry<'_>> {
         let index = IndexRef::reopen(self.index())?;
         let Some(in_place) = &self.in_place else { return index.entry(number) };
-        let is_intact = index.count() == in_place.blocks
-            && index.entry_ranges(number)?.into_iter().all(|bytes| self.is_intact(&self.index, bytes));
-        index.entry(number).filter(|_| is_intact)
+        let (entry, ranges) = index.entry_with_ranges(number).filter(|_| index.count() == in_place.blocks)?;
+        ranges.into_iter().all(|bytes| self.is_intact(&self.index, bytes)).then_some(entry)
     }
 
     pub fn rebuilt(&self) -> Option<&Sections> {
-        self.in_place.as_ref()?.rebuilt.get()?.as_ref().ok()
+        self.in_place.as_ref()?.rebuilt.get()
     }
 
     #[inline]
@@ -169,11 +168,11 @@ impl Table {
     pub(super) fn rebuilt_sections<'a>(&self, sections: &'a Sections) -> Result<&'a Sections> {
         let damage = || Error::corrupt(self.path(), self.footer().index.start, "the index or the filter is damaged");
         let rebuilt = &sections.in_place.as_ref().filter(|_| !self.is_gap()).ok_or_else(damage)?.rebuilt;
-        let result = rebuilt.get().unwrap_or_else(|| {
-            let result = self.rebuild_sections(damage()).map_err(|error| self.record_damage(0, error));
-            rebuilt.get_or_init(|| result)
-        });
-        result.as_ref().map_err(Error::clone)
+        if let Some(copy) = rebuilt.get() {
+            return Ok(copy);
+        }
+        let copy = self.rebuild_sections(damage()).map_err(|error| self.record_damage(0, error))?;
+        Ok(rebuilt.get_or_init(|| copy))
     }
 
     /// Replaces sections that are damaged. They hold nothing that the blocks lack.
