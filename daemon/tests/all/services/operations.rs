@@ -114,3 +114,11 @@ fn a_repeated_start_and_an_option_of_msend_can_be_noticed() {
     assert_eq!(client.cmd("MQ.MSEND q x DELAY 5000").as_array().unwrap().len(), 3);
     crate::common::until("the warning", || server.log_text().contains("MQ.MSEND has no options"));
 }
+
+#[test]
+fn a_rollback_warns_only_if_it_creates_its_queue() {
+    let server = Server::standalone(&[]);
+    check(&mut server.client(), "MQ.PREPARE orders 1 x => 1\nMQ.ROLLBACK orders 2 => 0\nMQ.ROLLBACK odrers 1 => 0");
+    crate::common::until("the warning", || server.log_text().contains("odrers"));
+    assert!(!server.log_text().contains("orders"));
+}

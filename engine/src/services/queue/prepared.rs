@@ -54,6 +54,9 @@ impl QueueStore<'_, '_> {
                 if let Some(prepared) = prepared.as_ref().filter(|_| planted(Canary::SendRolledBack)) {
                     self.send(&prepared.message)?;
                 }
+                if !self.exists() {
+                    tracing::warn!(queue = %self.namespace.name.escape_ascii(), "a rollback has created a queue; check its name");
+                }
                 // The decision also refuses a prepare that arrives late.
                 self.decide(id, prepared.as_ref(), ROLLED_BACK).map(|()| prepared.is_some())
             }
