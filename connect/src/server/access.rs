@@ -296,7 +296,7 @@ impl Session {
                 CacheOp::Fill { .. } => ("cache.fill", Writes),
                 CacheOp::Abandon { .. } => ("cache.abandon", Writes),
                 CacheOp::Invalidate { .. } => ("cache.invalidate", Writes),
-                CacheOp::Access => ("object|freq", Reads),
+                CacheOp::Access => ("object|freq", Any),
                 CacheOp::Revoke => ("flushdb", Keyless),
                 CacheOp::SetLimit { .. } => ("cache.limit", Keyless),
                 CacheOp::Stats => ("cache.stats", Keyless),
@@ -319,7 +319,7 @@ impl Session {
                 keys.iter().try_for_each(|key| self.admit_read("get", Reads, *source, *keyspace, key))
             }
             Request::KindOf { source, keyspace, key } => self.admit_read("type", Any, *source, *keyspace, key),
-            Request::OwnerOf { keyspace, key } => self.admit_key("key.session", Reads, *keyspace, key),
+            Request::OwnerOf { keyspace, key } => self.admit_key("key.session", Any, *keyspace, key),
             Request::Cursor { source, options } | Request::Count { source, options, .. } => {
                 self.admit_range(*source, &options.range)
             }

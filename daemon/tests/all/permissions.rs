@@ -1,5 +1,6 @@
 //! ACL permissions cannot be bypassed.
 
+mod calls;
 mod equivalence;
 mod generated;
 mod revocation;

@@ -46,9 +46,9 @@ fn names(client: &mut Client, line: &str) -> BTreeSet<String> {
     client.cmd(line).as_array().unwrap().iter().map(text).collect()
 }
 
-/// Rules for Redis, built from each of its categories.
-fn rules_of(redis: &mut Client) -> Vec<String> {
-    let categories = names(redis, "ACL CAT");
+/// Rules that are built from each of a server's categories.
+pub fn rules_of(server: &mut Client) -> Vec<String> {
+    let categories = names(server, "ACL CAT");
     let by_category =
         categories.iter().flat_map(|it| [format!("+@{it}"), format!("+@read +@{it}"), format!("+@all -@{it}")]);
     let by_command = ["get", "set", "del", "scan"].map(|it| format!("+@all -{it}"));
@@ -56,7 +56,7 @@ fn rules_of(redis: &mut Client) -> Vec<String> {
     by_category.chain(by_command).map(|rules| format!("~* {rules}")).chain(by_key).collect()
 }
 
-fn allows(client: &mut Client, lines: &[&str]) -> bool {
+pub fn allows(client: &mut Client, lines: &[&str]) -> bool {
     lines.iter().all(|line| {
         let reply = client.cmd(&format!("ACL DRYRUN u {line}"));
         assert!(!reply.is_error(), "{line}: {reply:?}");
