@@ -5,12 +5,11 @@ mod backups;
 mod directories;
 mod usage;
 
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Output};
 
 use crate::backup::{expect_success, text};
-use crate::common::{Client, Server, corering, until};
+use crate::common::{Client, Server, corering, flip_bit, until};
 use crate::operations::{metrics_port, scrape};
 
 const KEYS: usize = 3000;
@@ -70,13 +69,6 @@ fn fill(client: &mut Client) {
 fn compact(client: &mut Client) {
     assert!(!client.cmd("BGREWRITEAOF").is_error());
     until("the compaction ends", || client.text("INFO persistence").contains("aof_rewrite_in_progress:0"));
-}
-
-fn flip_bit(path: &Path, offset: u64) {
-    let file = std::fs::OpenOptions::new().read(true).write(true).open(path).unwrap();
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, offset).unwrap();
-    file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
 }
 
 #[track_caller]

@@ -1,6 +1,5 @@
 //! Elections, leases and the Raft log of real nodes.
 
-use std::os::unix::fs::FileExt as _;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,7 +7,7 @@ use std::process::Command;
 use corering_resp::Value;
 
 use crate::common::cluster::{Cluster, NODES};
-use crate::common::{Client, KillOnDrop, Server, corering, until};
+use crate::common::{Client, KillOnDrop, Server, corering, flip_bit, until};
 
 const KEYS: i64 = 20;
 const QUARANTINED: &str = "this node does not vote";
@@ -52,12 +51,6 @@ fn last_write(dir: &Path) -> (PathBuf, u64) {
     };
     let segments = std::fs::read_dir(dir.join("entries")).unwrap().map(|entry| entry.unwrap().path());
     segments.filter_map(offset_in).max().expect("the log has the last write")
-}
-
-fn flip_bit(path: &Path, offset: u64) {
-    let (file, mut byte) = (std::fs::OpenOptions::new().read(true).write(true).open(path).unwrap(), [0]);
-    file.read_exact_at(&mut byte, offset).unwrap();
-    file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
 }
 
 /// Gives every file a new inode, as a move to another file system does.

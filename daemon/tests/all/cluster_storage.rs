@@ -12,7 +12,7 @@ use corering_resp::Value;
 
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::frozen::Frozen;
-use crate::common::{Client, Server, SetOnDrop, corering, until};
+use crate::common::{Client, Server, SetOnDrop, corering, flip_bit, until};
 use crate::group_operations::{await_status, metric};
 
 /// Returns `len` incompressible bytes.
@@ -313,7 +313,7 @@ fn damage_table_ends(dir: &Path, in_filter: bool) {
         let bytes = std::fs::read(&table).unwrap();
         let footer = bytes.len() - FOOTER_LEN;
         let at = if in_filter { bytes[..footer].iter().rposition(|byte| *byte != 0).unwrap() } else { footer + 40 };
-        std::fs::File::options().write(true).open(&table).unwrap().write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
+        flip_bit(&table, at as u64);
     }
 }
 

@@ -15,6 +15,8 @@ pub use client::Client;
 #[allow(unused_imports)]
 pub use server::{KillOnDrop, Server};
 
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -62,4 +64,10 @@ pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
 /// The daemon under test. Long runs name an optimised one.
 fn program() -> std::ffi::OsString {
     std::env::var_os("CORERING_TEST_SERVER").unwrap_or_else(|| env!("CARGO_BIN_EXE_corering").into())
+}
+
+pub fn flip_bit(path: &Path, offset: u64) {
+    let (file, mut byte) = (std::fs::OpenOptions::new().read(true).write(true).open(path).unwrap(), [0]);
+    file.read_exact_at(&mut byte, offset).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
 }
