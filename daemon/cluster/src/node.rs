@@ -17,7 +17,7 @@ use corering_engine::backup::{BackupReport, ClusterBackupOptions};
 use corering_engine::encryption::read_keyring;
 use corering_engine::format::keyring::Keyring;
 use corering_engine::pending::pending;
-use corering_engine::raft::format::peer::may_overtake;
+use corering_engine::raft::format::peer::{is_heartbeat, may_overtake};
 use corering_engine::raft::protocol::UPGRADE_IN_PROGRESS;
 use corering_engine::raft::{
     CLOCK_SKEW_MS_MAX, FeatureLevel, Member, RaftGroup, RaftNode as GroupNode, RaftOptions, RaftStatus, Term,
@@ -157,7 +157,8 @@ impl Node {
         // From now on restored replicas are ordinary ones, which a later join must leave alone.
         peer_directory.update_identity(|identity| identity.share = None)?;
         let (catalog, catalog_workers) = Catalog::new(Arc::clone(&peer_directory), saved_catalog);
-        let links = Arc::new(PeerLinks::new(Arc::clone(&peer_directory) as Arc<dyn Dial>, may_overtake));
+        let dial = Arc::clone(&peer_directory) as Arc<dyn Dial>;
+        let links = Arc::new(PeerLinks::new(dial, may_overtake).with_heartbeats(is_heartbeat));
         let machine = Arc::new(Machine::new(&dir, false)?);
         let host = dir.unlock(Arc::clone(&machine) as Arc<dyn Host>)?;
         let fs = host.fs();

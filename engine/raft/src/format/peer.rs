@@ -37,6 +37,11 @@ pub fn may_overtake(frame: &[u8]) -> bool {
     frame.get(KIND_AT).is_some_and(|kind| matches!(kind, 1..=7 | 13..=15))
 }
 
+/// Whether a frame is a heartbeat or the reply to one.
+pub fn is_heartbeat(frame: &[u8]) -> bool {
+    frame.get(KIND_AT).is_some_and(|kind| matches!(kind, 6 | 7))
+}
+
 /// Whether a frame brings a follower log entries.
 pub fn appends_entries(frame: &[u8]) -> bool {
     frame.len() > HEADER_LEN && frame[KIND_AT] == APPEND_ENTRIES
@@ -264,6 +269,8 @@ mod tests {
             );
             assert_eq!([4, 6, 7].map(|at| frame.encode()[at]), [2, 4, 3]);
             assert_eq!(may_overtake(&frame.encode()), !is_replication);
+            let expected = matches!(frame.message, Message::Heartbeat { .. } | Message::HeartbeatReply { .. });
+            assert_eq!(is_heartbeat(&frame.encode()), expected);
             assert_eq!(Frame::decode(&frame.encode()), Ok(frame));
         }
     }

@@ -299,8 +299,9 @@ impl RaftNode {
                     tracing::warn!(node = %on_frame.from, "rejecting the frames of a node: {cause}");
                 }
             })?;
-            self.shared.record_frame(state, now, on_frame.from, &frame);
+            let is_current = self.shared.record_frame(state, now, on_frame.from, &frame);
             match frame.message {
+                _ if !is_current => {}
                 Message::Heartbeat { term, .. } if term >= state.raft.term() => {
                     self.announce_watermark(frame.watermark);
                     self.shared.clock.adopt(frame.clocks, now)

@@ -8,7 +8,7 @@ use super::{NodeShared, NodeState};
 use crate::disk_health::FAULTY_WRITE_NS;
 use crate::format::peer::Frame;
 use crate::protocol::{Message, Timeouts};
-use crate::{FeatureLevel, ReplicaId};
+use crate::{FeatureLevel, ReplicaId, Term};
 
 pub(super) struct Peer {
     /// The node that its frames come from.
@@ -19,6 +19,22 @@ pub(super) struct Peer {
     write_ns: u64,
     no_vote_ns: u64,
     build_level: FeatureLevel,
+    /// The term and the send time of the latest heartbeat that it has sent, and of the latest that it has answered.
+    sent: (Term, u64),
+    answered: (Term, u64),
+}
+
+impl Peer {
+    /// Returns false for a heartbeat or reply that is a duplicate, or that a later one has overtaken.
+    fn advance(&mut self, message: &Message, now: u64) -> bool {
+        let (latest, round) = match *message {
+            Message::Heartbeat { term, sent_at, .. } => (&mut self.sent, (term, sent_at)),
+            // The heartbeat may be from before a reboot.
+            Message::HeartbeatReply { term, sent_at, .. } => (&mut self.answered, (term, sent_at.min(now))),
+            _ => return true,
+        };
+        std::mem::replace(latest, round.max(*latest)) < round
+    }
 }
 
 impl NodeShared {
@@ -53,7 +69,8 @@ impl NodeShared {
         }
     }
 
-    pub(super) fn record_frame(&self, state: &mut NodeState, now: u64, node: NodeId, frame: &Frame) {
+    /// Returns false if what the frame says about its sender is out of date.
+    pub(super) fn record_frame(&self, state: &mut NodeState, now: u64, node: NodeId, frame: &Frame) -> bool {
         self.raise_feature_level(state, frame.group_level);
         let build_level = frame.build_level;
         let peer = state.peers.entry(frame.from).or_insert(Peer {
@@ -62,15 +79,21 @@ impl NodeShared {
             write_ns: 0,
             no_vote_ns: 0,
             build_level,
+            sent: Default::default(),
+            answered: Default::default(),
         });
         (peer.node, peer.heard_at, peer.build_level) = (node, now, build_level);
-        let Message::HeartbeatReply { no_vote, .. } = frame.message else { return };
+        if !peer.advance(&frame.message, now) {
+            return false;
+        }
+        let Message::HeartbeatReply { no_vote, .. } = frame.message else { return true };
         peer.write_ns = frame.write_ns;
         let is_new = std::mem::replace(&mut peer.no_vote_ns, no_vote) != no_vote && no_vote != 0;
         if is_new && no_vote != Timeouts::from_failover(self.options.failover).election_min {
             let (failover_ms, own_failover_ms) = (no_vote / 500_000, self.options.failover.as_millis());
             tracing::warn!(%node, failover_ms, own_failover_ms, "`failover` differs between nodes; leases use the shorter one");
         }
+        true
     }
 
     pub(super) fn faulty_disks(&self, state: &NodeState) -> Vec<ReplicaId> {
@@ -103,6 +126,27 @@ impl NodeShared {
         if let Some((to, _)) = faster.into_iter().find(|(id, _)| raft.transfer_leadership(now, term, Some(*id)).is_ok())
         {
             tracing::warn!(%to, "this node's disk is slow; transferring leadership to a replica with a faster disk");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::LogIndex;
+
+    #[test]
+    fn only_the_latest_heartbeat_and_reply_describe_a_peer() {
+        let (heard_at, write_ns, no_vote_ns, build_level, sent, answered) = Default::default();
+        let mut peer = Peer { node: NodeId(1), heard_at, write_ns, no_vote_ns, build_level, sent, answered };
+        let (commit_index, needed_after) = (LogIndex::ZERO, LogIndex::ZERO);
+        for (term, sent_at, is_current) in [(1, 5, true), (1, 5, false), (1, 3, false), (1, 4, false), (2, 1, true)] {
+            let term = Term(term);
+            assert_eq!(peer.advance(&Message::Heartbeat { term, sent_at, commit_index, needed_after }, 9), is_current);
+            assert_eq!(peer.advance(&Message::HeartbeatReply { term, sent_at, no_vote: 0 }, 9), is_current);
+        }
+        for (sent_at, now) in [(1000, 10), (11, 12)] {
+            assert!(peer.advance(&Message::HeartbeatReply { term: Term(2), sent_at, no_vote: 0 }, now));
         }
     }
 }

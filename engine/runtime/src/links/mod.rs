@@ -1,9 +1,10 @@
 //! The peer transport: carries frames between nodes over byte streams, such as TCP connections.
 //!
-//! Guards: the contract of [`PeerTransport`]. A frame that may be reordered overtakes long ones, so
-//! a heartbeat never waits behind megabytes. A stream that was closed while idle is replaced before
-//! the next frame: followers talk to each other only during elections, and each frame that they
-//! lose costs another election.
+//! Guards: the contract of [`PeerTransport`]. A frame that may be reordered overtakes long ones in
+//! the send queue. It cannot do so in the socket buffers, so a second stream repeats the heartbeats
+//! while the first carries bulk data. That ends if the first stalls, so that elections notice it.
+//! A stream that was closed while idle is replaced before the next frame: followers talk to each
+//! other only during elections, and each frame that they lose costs another election.
 //! Crash leaves: lost frames. The receiver drops a partial frame.
 //! Does not: authenticate the peer or encrypt the stream. [`Dial`] does both.
 
@@ -36,6 +37,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(320);
 /// A stream that was idle for this long is checked before its next frame. Busy streams avoid the
 /// system call.
 const IDLE: Duration = Duration::from_millis(10);
+/// For how long after its write bulk data may still be in the socket buffers.
+const BULK_DRAIN: Duration = Duration::from_secs(2);
 
 /// A writable socket accepts a frame of this length without blocking.
 const INLINE_SEND_MAX: usize = 8 << 10;
@@ -67,20 +70,50 @@ pub trait Dial: Send + Sync {
     fn dial(&self, to: NodeId) -> io::Result<Box<dyn OutboundStream>>;
 }
 
-/// One node's streams to its peers. Each peer has a sender thread, for frames that cannot be sent
+/// One node's streams to its peers. Each stream has a sender thread, for frames that cannot be sent
 /// inline.
 pub struct PeerLinks {
     dial: Arc<dyn Dial>,
     may_overtake: fn(&[u8]) -> bool,
-    lanes: Mutex<BTreeMap<NodeId, Arc<Lane>>>,
+    is_heartbeat: fn(&[u8]) -> bool,
+    lanes: Mutex<BTreeMap<(NodeId, Traffic), Arc<Lane>>>,
     inbox: Arc<Inbox>,
 }
 
-/// The send queue of one peer, with the condition variable that wakes its thread.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Traffic {
+    All,
+    Heartbeats,
+}
+
+/// The send queue of one stream, with the condition variable that wakes its thread.
 #[derive(Default)]
 struct Lane {
     queue: Mutex<SendQueue>,
     changed: Condvar,
+}
+
+impl Lane {
+    fn carries_bulk(&self) -> bool {
+        self.queue.lock().bulk_sent_at.is_some_and(|at| at.elapsed() < BULK_DRAIN)
+    }
+
+    fn send(&self, frame: Arc<[u8]>, is_priority: bool) -> Result<(), SendQueueFull> {
+        let mut queue = self.queue.lock();
+        if queue.try_send_inline(&frame) {
+            return Ok(());
+        }
+        // Priority frames are short, and may use twice the limit.
+        if queue.bytes > QUEUED_BYTES_MAX * if is_priority { 2 } else { 1 } {
+            return Err(SendQueueFull);
+        }
+        queue.bytes += frame.len();
+        let frames = if is_priority { &mut queue.priority } else { &mut queue.ordered };
+        frames.push_back(frame);
+        drop(queue);
+        self.changed.notify_one();
+        Ok(())
+    }
 }
 
 #[derive(Default)]
@@ -91,6 +124,8 @@ struct SendQueue {
     /// How many bytes of the first ordered frame have been sent.
     sent: usize,
     bytes: usize,
+    /// When the sender thread last had a whole fragment to write.
+    bulk_sent_at: Option<Instant>,
     /// The stream, while the sender thread is idle.
     idle_stream: Option<Box<dyn OutboundStream>>,
     is_closed: bool,
@@ -146,7 +181,7 @@ impl SendQueue {
     }
 }
 
-/// The sender thread of one peer. It sends queued frames and reconnects as needed, until the lane
+/// The sender thread of one stream. It sends queued frames and reconnects as needed, until the lane
 /// is closed.
 fn run_sender(dial: &dyn Dial, to: NodeId, lane: &Lane) {
     // Without this, heartbeats may be delayed on a busy machine.
@@ -168,8 +203,11 @@ fn run_sender(dial: &dyn Dial, to: NodeId, lane: &Lane) {
         // The rest of a frame must use the same stream as its first fragments.
         let is_between_frames = queue.sent == 0;
         queue.take_next(&mut out);
-        drop(queue);
         let before = std::mem::replace(&mut used_at, Instant::now());
+        if out.len() >= FRAGMENT_LEN {
+            queue.bulk_sent_at = Some(used_at);
+        }
+        drop(queue);
         if is_between_frames && used_at - before >= IDLE && stream.as_deref().is_some_and(is_closed_by_peer) {
             stream = None;
         }
@@ -206,7 +244,14 @@ fn send(dial: &dyn Dial, to: NodeId, stream: &mut Option<Box<dyn OutboundStream>
 impl PeerLinks {
     /// `may_overtake` says whether a frame may overtake earlier ones.
     pub fn new(dial: Arc<dyn Dial>, may_overtake: fn(&[u8]) -> bool) -> PeerLinks {
-        PeerLinks { dial, may_overtake, lanes: Mutex::default(), inbox: Arc::default() }
+        PeerLinks { dial, may_overtake, is_heartbeat: |_| false, lanes: Mutex::default(), inbox: Arc::default() }
+    }
+
+    /// Names the frames that must not wait behind bulk data. They may arrive twice.
+    #[must_use]
+    pub fn with_heartbeats(mut self, is_heartbeat: fn(&[u8]) -> bool) -> PeerLinks {
+        self.is_heartbeat = is_heartbeat;
+        self
     }
 
     /// Reads incoming streams on this executor, for as long as it runs. The same thread must
@@ -221,9 +266,9 @@ impl PeerLinks {
         self.inbox.accept(AcceptedStream { from, socket, decryptor: inlet });
     }
 
-    fn lane(&self, to: NodeId) -> Option<Arc<Lane>> {
+    fn lane(&self, to: NodeId, traffic: Traffic) -> Option<Arc<Lane>> {
         let mut lanes = self.lanes.lock();
-        if let Some(lane) = lanes.get(&to) {
+        if let Some(lane) = lanes.get(&(to, traffic)) {
             return Some(Arc::clone(lane));
         }
         let lane = Arc::<Lane>::default();
@@ -233,7 +278,7 @@ impl PeerLinks {
             .spawn(move || run_sender(&*dial, to, &thread_lane))
             .inspect_err(|error| tracing::warn!(node = %to, %error, "cannot start the sender thread for a peer"));
         started.ok()?;
-        lanes.insert(to, Arc::clone(&lane));
+        lanes.insert((to, traffic), Arc::clone(&lane));
         Some(lane)
     }
 }
@@ -243,22 +288,16 @@ impl PeerTransport for PeerLinks {
         if frame.is_empty() || frame.len() > FRAME_LEN_MAX {
             return Err(SendQueueFull);
         }
-        let lane = self.lane(to).ok_or(SendQueueFull)?;
+        let lane = self.lane(to, Traffic::All).ok_or(SendQueueFull)?;
         let is_priority = frame.len() <= FRAGMENT_LEN && (self.may_overtake)(&frame);
-        let mut queue = lane.queue.lock();
-        if queue.try_send_inline(&frame) {
-            return Ok(());
+        if (self.is_heartbeat)(&frame)
+            && lane.carries_bulk()
+            && let Some(second) = self.lane(to, Traffic::Heartbeats)
+        {
+            // The first stream still gets it, because this one may be unable to connect.
+            let _ = second.send(Arc::clone(&frame), is_priority);
         }
-        // Priority frames are short, and may use twice the limit.
-        if queue.bytes > QUEUED_BYTES_MAX * if is_priority { 2 } else { 1 } {
-            return Err(SendQueueFull);
-        }
-        queue.bytes += frame.len();
-        let frames = if is_priority { &mut queue.priority } else { &mut queue.ordered };
-        frames.push_back(frame);
-        drop(queue);
-        lane.changed.notify_one();
-        Ok(())
+        lane.send(frame, is_priority)
     }
 
     fn receive(&self) -> LocalFuture<'static, ReceivedFrame> {
@@ -379,6 +418,38 @@ mod tests {
             assert_eq!(dial.streams.lock()[usize::from(round)].peek(&mut [0]).unwrap(), 0);
             thread::sleep(IDLE);
         }
+    }
+
+    #[test]
+    fn heartbeats_pass_bulk_data_in_the_socket_until_that_stream_stalls() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        socket2::SockRef::from(&listener).set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        let dial = Arc::new(LocalDialer { address: listener.local_addr().unwrap(), streams: Mutex::default() });
+        let sender = PeerLinks::new(dial, |frame| frame[0] != b'x').with_heartbeats(|frame| frame[0] == b'b');
+        let send = |frame: &[u8]| sender.send(NodeId(1), frame.into()).unwrap();
+        let next_frame = |stream: &mut TcpStream| {
+            let mut bytes = [0; HEADER_LEN + 2];
+            stream.read_exact(&mut bytes).unwrap();
+            frames_in(&bytes, 1).unwrap()[0].to_vec()
+        };
+        send(b"b1");
+        let (mut first, _) = listener.accept().unwrap();
+        assert_eq!(next_frame(&mut first), b"b1");
+
+        send(&vec![b'x'; FRAME_LEN_MAX - FRAGMENT_LEN]);
+        first.peek(&mut [0]).unwrap();
+        send(b"v1");
+        send(b"b2");
+        let (mut second, _) = listener.accept().unwrap();
+        assert_eq!(next_frame(&mut second), b"b2");
+
+        while sender.lane(NodeId(1), Traffic::All).unwrap().carries_bulk() {
+            thread::sleep(IDLE);
+        }
+        send(b"b3");
+        thread::sleep(IDLE);
+        second.set_nonblocking(true).unwrap();
+        assert_eq!(second.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
     }
 
     #[test]
