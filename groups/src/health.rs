@@ -42,11 +42,6 @@ impl LocalReplica {
         unready
     }
 
-    /// The cause, if this node's disk is faulty.
-    pub fn disk_fault(&self) -> Option<String> {
-        self.disk_probe.fault(self.host.clock().monotonic_ns())
-    }
-
     pub(crate) fn unready_voters(&self) -> Vec<NodeId> {
         let status = self.raft.status();
         let mut ids = self.raft.incoming_voters();
@@ -66,13 +61,13 @@ impl Groups {
 
     /// The data groups whose replica on this node has a damaged table.
     pub fn damaged_groups(&self) -> Vec<GroupId> {
-        let damaged = self.replicas().into_iter().filter(|it| !it.group.is_root() && it.monitor.is_damaged());
+        let damaged = self.data_replicas().into_iter().filter(|it| it.monitor.is_damaged());
         damaged.map(|replica| replica.group).collect()
     }
 
     /// A node whose full disk makes a group refuse writes, among the data groups that this node leads.
     pub fn refuses_writes_for(&self) -> Option<NodeId> {
-        let mut led = self.replicas().into_iter().filter(|it| !it.group.is_root() && it.leader().is_some());
+        let mut led = self.data_replicas().into_iter().filter(|it| it.leader().is_some());
         led.find_map(|replica| replica.monitor.refuses_writes_for())
     }
 

@@ -91,7 +91,7 @@ pub trait Environment: Send + Sync {
 }
 
 pub struct Groups {
-    pub root: Arc<LocalReplica>,
+    pub(crate) root: Arc<LocalReplica>,
     pub(crate) config: Config,
     pub(crate) env: Arc<dyn Environment>,
     pub(crate) peers: Arc<dyn PeerTransport>,
@@ -179,12 +179,12 @@ impl Groups {
         })
     }
 
-    pub fn replica(&self, group: GroupId) -> Option<Arc<LocalReplica>> {
-        if group.is_root() { Some(Arc::clone(&self.root)) } else { self.hosted.lock().get(&group)?.replica.clone() }
+    pub(crate) fn replica(&self, group: GroupId) -> Option<Arc<LocalReplica>> {
+        if group.is_root() { Some(Arc::clone(&self.root)) } else { self.data_replica(group) }
     }
 
     /// The running replicas on this node, including the root group's.
-    pub fn replicas(&self) -> Vec<Arc<LocalReplica>> {
+    pub(crate) fn replicas(&self) -> Vec<Arc<LocalReplica>> {
         self.hosted.lock().values().flat_map(|hosted| &hosted.replica).chain([&self.root]).cloned().collect()
     }
 

@@ -10,13 +10,13 @@ use corering_groups::Groups;
 use super::messages::Step;
 use super::{Group, Query, Retries, Span};
 use crate::Result;
-use crate::engine::raft::{FeatureLevel, RaftGroup as _};
+use crate::engine::raft::FeatureLevel;
 use crate::engine::runtime::Executor;
 use crate::engine::{CacheLimit, Keyspace, TransactionOptions};
 
 /// False while the cluster has a node of a release that sets a limit in one group after another.
 pub fn has_atomic_cache_limits(groups: &Groups) -> bool {
-    groups.root.raft.feature_level() > FeatureLevel::GROUPS
+    groups.feature_level() > FeatureLevel::GROUPS
 }
 
 impl Group {

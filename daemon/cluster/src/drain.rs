@@ -27,7 +27,12 @@ fn with_drained(member: &Member, is_drained: bool) -> Member {
 
 /// Returns the membership after draining `target`, or why that is unsafe. `caught_up` lists the
 /// replicas that respond and are up to date.
-fn plan_drain(members: &Members, caught_up: &[ReplicaId], target: &Member) -> Result<Members, String> {
+fn plan_drain(
+    members: &Members,
+    caught_up: &[ReplicaId],
+    target: &Member,
+    describe_missing: impl Fn(&Member) -> &'static str,
+) -> Result<Members, String> {
     let number = target.node;
     if !caught_up.contains(&target.id) {
         return Err(format!(
@@ -49,7 +54,7 @@ fn plan_drain(members: &Members, caught_up: &[ReplicaId], target: &Member) -> Re
     let missing: Vec<&&Member> = voters.iter().filter(|voter| !stays(voter)).collect();
     if target.is_voter && 2 * missing.len() >= voters.len() {
         let cause = |other: &&Member| {
-            let what = if is_drained(other) { "is drained" } else { "is unresponsive or lagging" };
+            let what = if is_drained(other) { "is drained" } else { describe_missing(other) };
             format!("node {} {what}", other.node)
         };
         let causes: Vec<String> = missing.into_iter().filter(|voter| voter.id != target.id).map(cause).collect();
@@ -88,7 +93,8 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
         caught_up
             .retain(|id| *id == target.id || status.members.iter().any(|member| member.id == *id && member.is_voter));
     }
-    let next = plan_drain(&status.members, &caught_up, target).map_err(Refusal::Refused)?;
+    let next = plan_drain(&status.members, &caught_up, target, |it| members::describe_missing(node, it))
+        .map_err(Refusal::Refused)?;
     let number = target.node;
     let voters = || next.iter().filter(|member| member.is_voter);
     let working = Vec::from_iter(voters().filter(|it| caught_up.contains(&it.id) && !is_drained(it)).map(|it| it.node));
@@ -179,7 +185,7 @@ mod tests {
             let letter = if member.is_voter { 'v' } else { 'f' };
             if is_drained(member) { letter.to_ascii_uppercase() } else { letter }
         };
-        Ok(plan_drain(&members, &caught_up, &members[0])?.iter().map(letter).collect())
+        Ok(plan_drain(&members, &caught_up, &members[0], |_| members::IS_BEHIND)?.iter().map(letter).collect())
     }
 
     #[test]

@@ -34,15 +34,6 @@ const PACKET_BYTES_MAX: u32 = 9216;
 /// A node that can connect sends several checks in this time.
 const CHECK_OVERDUE: Duration = Duration::from_secs(3);
 
-/// A node stores entries before it has opened its tables. It reports their damage within this time of its start.
-const OPEN_AND_REPORT: Duration = Duration::from_secs(1);
-
-/// Zero, unless another node has just started.
-pub(super) fn time_until_damage_is_known(node: &Node) -> Duration {
-    let starts = node.peers.others().into_iter().filter_map(|(_, info)| node.peers.peer(&info.key).run_seen_at);
-    starts.max().map_or(Duration::ZERO, |latest| OPEN_AND_REPORT.saturating_sub(latest.elapsed()))
-}
-
 /// Pads a message to a whole packet, so that a check fails on a path that drops those.
 pub(super) fn fill_packet(mut message: Value, socket: &TcpStream) -> Value {
     let packet = socket2::SockRef::from(socket).tcp_mss().ok().filter(|bytes| *bytes <= PACKET_BYTES_MAX).unwrap_or(0);
@@ -63,10 +54,13 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["makes_backups"] = node.makes_backups().into();
     message["unreachable"] =
         nodes_where(node, |peer| peer.unreachable.is_some()).iter().map(|number| number.0).collect();
+    // Before the damage, which an open may find meanwhile.
+    message["opening"] = node.groups.is_opening().into();
+    message["damaged_root"] = node.root.monitor.is_damaged().into();
     message["damaged_groups"] = node.groups.damaged_groups().iter().map(|group| group.0).collect();
     message["refuses_for"] = node.groups.refuses_writes_for().map(|full| full.0).into();
     message["certificate_expired"] = node.peers.access.get().has_expired_certificate().into();
-    message["disk_fault"] = node.groups.root.disk_fault().into();
+    message["disk_fault"] = node.groups.disk_fault().into();
     if node.groups.is_grown() {
         message["rights"] = json!(relay::known_versions(node));
     }
@@ -99,6 +93,14 @@ fn record_members(node: &Node, message: &Value) {
 pub(super) fn nodes_where(node: &Node, holds: impl Fn(PeerState) -> bool) -> Vec<NodeId> {
     let others = node.peers.others().into_iter();
     others.filter(|(_, info)| holds(node.peers.peer(&info.key))).filter_map(|(number, _)| number).collect()
+}
+
+/// The replicas of data groups that have a damaged table.
+pub(super) fn damaged_replicas(node: &Node) -> Vec<(NodeId, GroupId)> {
+    let of_peer = |(number, info): (_, NodeInfo)| (number, node.peers.peer(&info.key).damaged_groups);
+    let own = (node.groups.own_node(), node.groups.damaged_groups());
+    let all = node.peers.others().into_iter().map(of_peer).chain([own]);
+    all.flat_map(|(number, groups)| groups.into_iter().filter_map(move |group| Some((number?, group)))).collect()
 }
 
 /// Passes the results of the checks in both directions to the link table.
@@ -152,14 +154,15 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     {
         node.groups.note_restart(number);
     }
-    if before.run != run {
-        peers.update_peer(from, |peer| (peer.run, peer.run_seen_at) = (run, Some(Instant::now())));
-    }
+    peers.update_peer(from, |peer| peer.run = run);
     record_members(node, message);
     relay::record_versions(node, &message["rights"]);
     peers.record_greeting(from, message);
     let damaged = serde_json::from_value::<Vec<u16>>(message["damaged_groups"].clone()).unwrap_or_default();
-    peers.update_peer(from, |peer| peer.damaged_groups = damaged.into_iter().map(GroupId).collect());
+    peers.update_peer(from, |peer| {
+        peer.damaged_groups = damaged.into_iter().map(GroupId).collect();
+        (peer.is_opening, peer.has_damaged_root) = (message["opening"] == true, message["damaged_root"] == true);
+    });
     peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
     peers.update_peer(from, |peer| peer.refuses_writes_for = message["refuses_for"].as_u64());
     peers.update_peer(from, |peer| peer.are_writes_stopped = message["writes_stopped"] == true);

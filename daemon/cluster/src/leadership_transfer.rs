@@ -52,6 +52,11 @@ pub(super) fn leave_broken_link(node: &Arc<Node>, status: &RaftStatus) {
     }
 }
 
+/// The voter to which this leader should hand over before it exits.
+pub fn successor(node: &Node) -> Option<ReplicaId> {
+    best_successor(node, &node.root_group.status()).map(|member| member.id)
+}
+
 /// Starts a leadership transfer to the named node.
 pub fn start_by_name(node: &Arc<Node>, name: &str) -> Result<(), String> {
     let status = node.root_group.status();
@@ -62,7 +67,7 @@ pub fn start_by_name(node: &Arc<Node>, name: &str) -> Result<(), String> {
     if is_drained(successor) {
         return Err(format!("node {} is drained: run `corering cluster resume` first", successor.node));
     }
-    if node.groups.root.monitor.damaged(&status).contains(&successor.id) {
+    if node.root.monitor.damaged(&status).contains(&successor.id) {
         return Err(format!("node {} cannot become the leader: it has a damaged table", successor.node));
     }
     if node.groups.nodes_with_faulty_disks().contains(&successor.node) {

@@ -40,7 +40,7 @@ pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKi
         members::own_member(status).map_or_else(|| "this node".to_owned(), |own| format!("node {}", own.node));
     // Only a leader learns of them from heartbeats, which do not carry the cause.
     let mut faulty = BTreeMap::from_iter(node.groups.nodes_with_faulty_disks().into_iter().map(|it| (it, None)));
-    faulty.extend(node.groups.own_node().zip(node.groups.root.disk_fault().map(Some)));
+    faulty.extend(node.groups.own_node().zip(node.groups.disk_fault().map(Some)));
     let mut expired =
         Vec::from_iter(node.groups.own_node().filter(|_| node.peers.access.get().has_expired_certificate()));
     for (number, info) in node.peers.others() {
@@ -119,7 +119,7 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
         loop {
             let status = monitor.node.root_group.status();
             // This notes where the log ends, by which a later report judges the replicas.
-            monitor.node.groups.root.unready(&status);
+            monitor.node.root.unready(&status);
             monitor.start_checks(&status);
             monitor.log_members(&status);
             monitor.log_problems(&status);

@@ -6,7 +6,7 @@
 //! Leaves to `server/`: the leader's engine, from [`ControlEvent::BecameLeader`] until it reports
 //! the engine [closed](Node::notify_engine_closed).
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,21 +18,18 @@ use corering_engine::encryption::read_keyring;
 use corering_engine::format::keyring::Keyring;
 use corering_engine::pending::pending;
 use corering_engine::raft::format::peer::{is_heartbeat, may_overtake};
-use corering_engine::raft::protocol::UPGRADE_IN_PROGRESS;
-use corering_engine::raft::{
-    CLOCK_SKEW_MS_MAX, FeatureLevel, Member, RaftGroup, RaftNode as GroupNode, RaftOptions, RaftStatus, Term,
-};
+use corering_engine::raft::{CLOCK_SKEW_MS_MAX, Member, RaftGroup, RaftNode as GroupNode, RaftOptions, Term};
 use corering_engine::replication::{
     Replica, ReplicaReads, VoterPolicy, convert_to_replica, fit_to_disk, send_snapshot,
 };
 use corering_engine::runtime::host::{BlockingJobs, Machine};
 use corering_engine::runtime::links::{Dial, PeerLinks};
 use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
-use corering_engine::runtime::{Executor, Host, TaskClass};
+use corering_engine::runtime::{Clock, Executor, Host, TaskClass};
 use corering_engine::{Client, Error, Options};
 use corering_exec::exit;
 use corering_exec::exit::Failure;
-use corering_groups::{Ended, GroupId, Groups, LocalReplica, Task, UNRESPONSIVE_AFTER, Unready};
+use corering_groups::{Ended, GroupId, Groups, LocalReplica, Task};
 use futures_lite::future;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -51,10 +48,10 @@ use super::peers::PeerDirectory;
 use super::shared_secret::SharedSecret;
 use super::tls::IncomingStream;
 use super::transfer::{SnapshotTransfer, TransferProgress};
-use super::{members, monitor, shutdown};
+use super::{members, shutdown};
 use crate::control::{ControlEvent, ControlSender};
 use crate::notifier::Notifier;
-use crate::status::{Cluster, ClusterReport, NodeRole, TransferReport};
+use crate::status::{Cluster, ClusterReport, TransferReport};
 
 /// How long a follower replica may take to shut down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -85,8 +82,10 @@ pub struct NodeConfig {
 }
 
 pub struct Node {
-    /// Every node is a member. Once the cluster has grown, its state says nothing about any key.
-    pub root_group: Arc<GroupNode>,
+    /// Every node is a member. Once the cluster has grown, its state says nothing about any key, so
+    /// the crate that runs commands cannot reach it.
+    pub(crate) root: Arc<LocalReplica>,
+    pub(crate) root_group: Arc<GroupNode>,
     pub groups: Arc<Groups>,
     pub(super) environment: Arc<NodeEnvironment>,
     pub peers: Arc<PeerDirectory>,
@@ -200,24 +199,26 @@ impl Node {
                     &log_executor,
                     raft_options,
                 );
-                let groups =
-                    root.and_then(|root| Groups::new(group_config, thread_environment, root, Arc::clone(&peers)));
-                if sender.send(groups.clone()).is_ok()
-                    && let Ok(groups) = groups
+                let opened = root.and_then(|root| {
+                    Ok((Groups::new(group_config, thread_environment, Arc::clone(&root), Arc::clone(&peers))?, root))
+                });
+                if sender.send(opened.clone()).is_ok()
+                    && let Ok((groups, root)) = opened
                 {
-                    executor
-                        .spawn(TaskClass::Foreground, Box::pin(receive_frames(peers, directory, Arc::clone(&groups))));
-                    runner.run(executor, groups).await;
+                    let receive = receive_frames(peers, directory, Arc::clone(&groups), Arc::clone(&root));
+                    executor.spawn(TaskClass::Foreground, Box::pin(receive));
+                    runner.run(executor, groups, root).await;
                 }
                 drop(end);
             })
         })?;
         thread.started()?;
         let opened = receiver.recv().map_err(|_| Failure::new(exit::DISK, "the Raft thread exited during startup"))?;
-        let groups = opened?;
-        let (group, reads) = (Arc::clone(&groups.root.raft), Arc::clone(&groups.root.reads));
+        let (groups, root) = opened?;
+        let (group, reads) = (Arc::clone(&root.raft), Arc::clone(&root.reads));
         let _ = peer_directory.group.set(Arc::clone(&group));
         let node = Arc::new_cyclic(|this| Node {
+            root,
             root_group: group,
             groups,
             environment,
@@ -323,18 +324,6 @@ impl Node {
         result.map(drop)
     }
 
-    /// The `links` between voters that respond. Each has this node first, or else its lower one.
-    fn between_voters(&self, status: &RaftStatus, links: Vec<(NodeId, NodeId)>) -> Vec<(NodeId, NodeId)> {
-        let responds = |member: &&Member| member.id == status.id || !members::is_unresponsive(status, member);
-        let voters = status.members.iter().filter(|member| member.is_voter).filter(responds);
-        let is_voter = |node| voters.clone().any(|member| member.node == node);
-        let order = |node: NodeId| (self.groups.own_node() != Some(node), node);
-        let sort = |(one, other)| if order(one) < order(other) { (one, other) } else { (other, one) };
-        let links = links.into_iter().map(sort);
-        let links = links.filter(|&(one, other)| one != other && is_voter(one) && is_voter(other));
-        Vec::from_iter(BTreeSet::from_iter(links))
-    }
-
     /// Records that the replica must be rebuilt, and which nodes to ask for the snapshot.
     pub fn mark_for_rebuild(&self) -> Result<(), Failure> {
         let peers = self.peers.others().into_iter().map(|(_, info)| info).collect();
@@ -374,12 +363,32 @@ impl Node {
         self.stop_groups();
         // The replica may have been elected since the node began to stop. Nobody uses that engine.
         self.notify_engine_closed();
-        self.groups.root.stop.set();
+        self.root.stop.set();
         // The sender is dropped when the thread exits. Whatever the replica has not applied by then
         // is in the log.
         if self.ended.lock().recv_timeout(SHUTDOWN_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout) {
             tracing::warn!("the replica has not closed in time; the next start recovers it from its log");
         }
+    }
+
+    /// The root group's term.
+    pub fn term(&self) -> Term {
+        self.root_group.status().term
+    }
+
+    /// The root group's leader, even if it serves no clients yet.
+    pub fn elected_leader(&self) -> Option<Member> {
+        members::leader(&self.root_group.status()).cloned()
+    }
+
+    /// The clock by which keys expire.
+    pub fn clock(&self) -> Arc<dyn Clock> {
+        self.root_group.clock().unwrap_or_else(|| self.machine.clock())
+    }
+
+    /// By how much this machine's clock is ahead of that.
+    pub fn clock_skew_ms(&self) -> i64 {
+        self.root_group.clock_skew_ms()
     }
 
     /// The leader that serves clients now. Also `None` while it is unknown whether the leader meets
@@ -418,125 +427,12 @@ impl Cluster for Node {
     }
 
     fn report(&self) -> ClusterReport {
-        let mut status = self.root_group.status();
         let running = |(node, address, transfer): &(NodeId, String, Weak<SnapshotTransfer>)| {
             let TransferProgress { bytes_done, bytes_total } = transfer.upgrade()?.progress();
             Some(TransferReport { number: node.0, address: address.clone(), bytes_done, bytes_total })
         };
-        let transfers: Vec<_> = self.transfers.lock().iter().filter_map(running).collect();
-        let problems = monitor::problems(self, &status);
-        let quarantine = self.root_group.quarantine_cause().map(|cause| {
-            format!(
-                "this node does not vote and will be rebuilt from a snapshot once the others have a leader: {cause}"
-            )
-        });
-        let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::Unreachable);
-        let (unready, mut behind) = (self.groups.root.unready(&status), Vec::new());
-        let full = self.groups.root.monitor.refuses_writes_for().filter(|_| status.leader == Some(status.id));
-        let describe_full =
-            |node: u64| format!("writes other than deletes are refused: the disk of node {node} is full");
-        let stopped =
-            members::describe_stopped_writes(&status, &unready).or(full.map(|node| describe_full(node.0.into())));
-        let faulty = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::FaultyDisk);
-        let faulty_disks = Vec::from_iter(faulty.map(|(node, _)| node.0));
-        for member in status.members.clone() {
-            let is = |state| unready.contains(&(member.id, state));
-            if is(Unready::Silent) || unreachable.clone().any(|(node, _)| *node == member.node) {
-                members::mark_unresponsive(&mut status, member.id);
-            } else if is(Unready::Behind) && member.is_voter && !faulty_disks.contains(&member.node.0) {
-                behind.push(member.node.0);
-            }
-        }
-        let slow = behind
-            .iter()
-            .map(|node| format!("node {node} is more than {UNRESPONSIVE_AFTER:?} behind in storing its log"));
-        let mut weak = Vec::from_iter(slow);
-        behind.extend(&faulty_disks);
-        let damaged = Vec::from_iter(status.members.iter().filter(|it| unready.contains(&(it.id, Unready::Damaged))));
-        let has_damaged_voter = damaged.iter().any(|member| member.is_voter);
-        for Member { node, is_voter, .. } in damaged {
-            weak.push(format!(
-                "node {node} has a damaged table, and only a healthy leader can rebuild it; see its log"
-            ));
-            behind.extend(Some(node.0).filter(|node| *is_voter && !behind.contains(node)));
-        }
-        let of_peer = |(number, info): (_, NodeInfo)| (number, self.peers.peer(&info.key).damaged_groups);
-        let own = (self.groups.own_node(), self.groups.damaged_groups());
-        let mut damaged_replicas = Vec::new();
-        for (node, groups) in self.peers.others().into_iter().map(of_peer).chain([own]) {
-            damaged_replicas.extend(groups.into_iter().filter_map(|group| Some((node?, group))));
-        }
-        weak.extend(super::health::unequal_peer_settings(self));
-        let [unconfirmed, links] = [self.groups.unconfirmed_links(), self.groups.broken_links()]
-            .map(|links| self.between_voters(&status, links));
-        // With several groups, the broken links of all nodes are listed with those.
-        for (one, other) in links.iter().filter(|_| !self.groups.is_grown()) {
-            weak.push(format!("the link of nodes {one} and {other} is broken, although both are running"));
-        }
-        let without_links = behind.len();
-        for (one, other) in links.iter().chain(&unconfirmed) {
-            // A quorum has at most one of its ends.
-            if !behind.contains(&one.0) && !behind.contains(&other.0) {
-                behind.push(other.0);
-            }
-        }
-        let rebuilds = members::discount_rebuilt_voters(&mut status, &transfers);
-        let incoming = self.root_group.incoming_voters();
-        status.members.iter_mut().for_each(|member| member.is_voter &= !incoming.contains(&member.id));
-        let cause = match unconfirmed.first() {
-            _ if has_damaged_voter => Some("not all voters are intact".to_owned()),
-            _ if !links.is_empty() => Some("a link between voters is broken".to_owned()),
-            link => link
-                .filter(|_| behind.len() > without_links)
-                .map(|(one, other)| format!("voters {one} and {other} have yet to reach each other")),
-        };
-        let mut report = members::report(&status, transfers, behind);
-        if let Some(cause) = cause.filter(|_| status.leader == Some(status.id)) {
-            report.advice = format!("{cause}; {} of them can fail", report.spare_voters);
-        }
-        report.are_writes_stopped = stopped.is_some();
-        report.advice = stopped.unwrap_or(report.advice);
-        if quarantine.is_some() {
-            // The member list still counts it as a voter.
-            report
-                .nodes
-                .iter_mut()
-                .filter(|node| node.id == report.own_id)
-                .for_each(|own| own.role = NodeRole::Learner);
-        }
-        let is_upgrading = status.leader == Some(status.id) && self.root_group.feature_level() < FeatureLevel::RAFT_RS;
-        let upgrade = is_upgrading.then(|| UPGRADE_IN_PROGRESS.to_owned());
-        report = ClusterReport {
-            algorithm: self.root_group.algorithm(),
-            unreachable: unreachable.map(|(node, _)| node.0).collect(),
-            faulty_disks,
-            warnings: problems.into_values().chain(weak).chain(rebuilds).chain(quarantine).chain(upgrade).collect(),
-            ..report
-        };
-        groups::status::add_groups(&mut report, &self.groups, &damaged_replicas);
-        if report.spare_voters > 0
-            && !report.are_writes_stopped
-            && status.leader == Some(status.id)
-            && let Some(condition) = super::health::unreported_faults(self, &status.members)
-        {
-            report.advice = format!("{}, but only {condition}", report.advice);
-        }
-        let reached = self
-            .peers
-            .others()
-            .into_iter()
-            .filter(|(node, _)| node.is_some_and(|it| !report.unreachable.contains(&it.0)));
-        let mut full = reached.filter_map(|(_, info)| self.peers.peer(&info.key).refuses_writes_for);
-        if let Some(full) = self.groups.refuses_writes_for().map(|node| node.0.into()).or_else(|| full.next())
-            && !std::mem::replace(&mut report.are_writes_stopped, true)
-        {
-            report.advice = format!("in some groups, {}; {}", describe_full(full), report.advice);
-        }
-        report.advice = groups::status::describe_drains(&self.groups) + &self.missing_shares().unwrap_or(report.advice);
-        if self.is_removed() {
-            report.advice = "this node was removed and is stopping, so this status is out of date".to_owned();
-        }
-        report
+        let transfers = self.transfers.lock().iter().filter_map(running).collect();
+        super::report::build(self, transfers)
     }
 
     fn back_up_groups(&self, options: ClusterBackupOptions) -> Result<BackupReport, String> {
@@ -563,8 +459,9 @@ impl Cluster for Node {
         invite(&own.map_or_else(String::new, |info| info.cluster_address), &self.peers.tls.fingerprint, &secret)
     }
 
-    fn raft_status(&self, group: GroupId) -> Option<RaftStatus> {
-        Some(self.groups.replica(group)?.raft.status())
+    fn led_term(&self) -> Option<Term> {
+        let status = self.root_group.status();
+        (status.leader == Some(status.id)).then_some(status.term)
     }
 
     fn groups(&self) -> &Arc<Groups> {
@@ -617,7 +514,12 @@ async fn watch_clock(group: Arc<GroupNode>, executor: Rc<dyn Executor>) {
 }
 
 /// Passes on the frames from other nodes.
-async fn receive_frames(peers: Arc<dyn PeerTransport>, directory: Arc<PeerDirectory>, groups: Arc<Groups>) {
+async fn receive_frames(
+    peers: Arc<dyn PeerTransport>,
+    directory: Arc<PeerDirectory>,
+    groups: Arc<Groups>,
+    root: Arc<LocalReplica>,
+) {
     let mut resolved = HashMap::new();
     loop {
         let frame = peers.receive().await;
@@ -629,14 +531,14 @@ async fn receive_frames(peers: Arc<dyn PeerTransport>, directory: Arc<PeerDirect
         }
         match resolved.get(&frame.from) {
             Some(from) => groups.on_frame(&ReceivedFrame { from: *from, ..frame }),
-            None => groups.root.on_frame(&frame),
+            None => root.on_frame(&frame),
         }
     }
 }
 
 impl NodeRunner {
-    async fn run(self, executor: Rc<dyn Executor>, groups: Arc<Groups>) {
-        let (root, signals, control) = (Arc::clone(&groups.root), Arc::clone(&self.signals), self.control.clone());
+    async fn run(self, executor: Rc<dyn Executor>, groups: Arc<Groups>, root: Arc<LocalReplica>) {
+        let (signals, control) = (Arc::clone(&self.signals), self.control.clone());
         executor.spawn(TaskClass::Foreground, Box::pin(watch_clock(Arc::clone(&root.raft), Rc::clone(&executor))));
         let replicated = async {
             if root.raft.quarantine_cause().is_some() {
@@ -644,12 +546,12 @@ impl NodeRunner {
             }
             // The replica waits for shard locks and for its disk, and copies large values. Heartbeats
             // must not wait for that, so the replica has its own thread.
-            let (end, ended) = pending(None);
+            let ((end, ended), root) = (pending(None), Arc::clone(&root));
             let thread = Arc::clone(&self.machine).start_thread("corering-replica", move |executor| {
                 Box::pin(async move {
-                    let raft: Arc<dyn RaftGroup> = Arc::clone(&groups.root.raft) as _;
+                    let raft: Arc<dyn RaftGroup> = Arc::clone(&root.raft) as _;
                     end.complete(
-                        groups.follow_and_lead(&groups.root, &executor, &|| Box::pin(self.open_replica(&raft))).await,
+                        groups.follow_and_lead(&root, &executor, &|| Box::pin(self.open_replica(&raft))).await,
                     );
                 })
             });

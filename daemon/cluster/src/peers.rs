@@ -76,8 +76,9 @@ pub struct PeerState {
     pub damaged_groups: Vec<GroupId>,
     /// Identifies the peer's process. Older releases report none.
     pub run: Option<u64>,
-    /// When it first reported that run.
-    pub(crate) run_seen_at: Option<std::time::Instant>,
+    /// It stores entries, but does not know yet whether its tables are intact.
+    pub(crate) is_opening: bool,
+    pub(crate) has_damaged_root: bool,
     /// Why the last health check failed.
     pub unreachable: Option<String>,
     /// One of this process's health checks of it has ended.

@@ -13,10 +13,15 @@ use super::{health, members};
 
 /// Rejects a removal after which writes would stop. `caught_up` lists the replicas that respond and
 /// are up to date.
-fn check_quorum(members: &Members, caught_up: &[ReplicaId], target: &Member) -> Result<(), String> {
+fn check_quorum(
+    members: &Members,
+    caught_up: &[ReplicaId],
+    target: &Member,
+    describe_missing: impl Fn(&Member) -> &'static str,
+) -> Result<(), String> {
     let voters: Vec<&Member> = members.iter().filter(|member| member.is_voter && member.id != target.id).collect();
     let cause = |voter: &&Member| match caught_up.contains(&voter.id) {
-        false => Some(format!("node {} is unresponsive or lagging", voter.node)),
+        false => Some(format!("node {} {}", voter.node, describe_missing(voter))),
         // A drained node is about to stop. That is no reason to keep a node that is already gone.
         true if is_drained(voter) && caught_up.contains(&target.id) => Some(format!("node {} is drained", voter.node)),
         true => None,
@@ -41,7 +46,7 @@ pub(super) fn remove(node: &Node, name: &str) -> Result<(), String> {
     super::groups::commands::check_removal(node, members::find(&status, name)?, &caught_up)?;
     members::change_members(&*node.root_group, |status| {
         if let Some(target) = status.members.iter().find(|member| member.id == id) {
-            check_quorum(&status.members, &caught_up, target)?;
+            check_quorum(&status.members, &caught_up, target, |it| members::describe_missing(node, it))?;
         }
         Ok(status.members.iter().filter(|member| member.id != id).cloned().collect())
     })?;
@@ -87,7 +92,7 @@ mod tests {
             let members: Members = nodes.chars().zip(0..).map(member).collect();
             let caught_up: Vec<ReplicaId> =
                 members.iter().map(|member| member.id).filter(|id| !unresponsive.contains(&id.0)).collect();
-            match (check_quorum(&members, &caught_up, &members[0]), refusal) {
+            match (check_quorum(&members, &caught_up, &members[0], |_| members::IS_BEHIND), refusal) {
                 (Ok(()), None) => {}
                 (Err(reason), Some(cause)) if reason.contains(cause) => {}
                 (result, _) => panic!("{nodes}, unresponsive: {unresponsive:?}: {result:?}"),

@@ -4,9 +4,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use corering_engine::backup::{BackupReport, ClusterBackupOptions};
-use corering_engine::raft::{Algorithm, RaftStatus};
+use corering_engine::raft::{Algorithm, Term};
 use corering_engine::replication::ReplicaReads;
-use corering_groups::{GroupId, Groups, Task};
+use corering_groups::{Groups, Task};
 
 use crate::catalog::Catalog;
 use crate::groups::status::{GroupReport, GroupTotals};
@@ -137,8 +137,8 @@ pub trait Cluster: Send + Sync {
     fn note_backup(&self);
     /// Creates an invitation for `--join`.
     fn invite(&self) -> String;
-    /// The state of this node's replica of a group, if it runs one.
-    fn raft_status(&self, group: GroupId) -> Option<RaftStatus>;
+    /// The term in which this node leads the root group.
+    fn led_term(&self) -> Option<Term>;
     /// Reads from this node's replica of the root group while it follows.
     fn root_reads(&self) -> &ReplicaReads;
     /// Transfers leadership to the named node.

@@ -138,7 +138,7 @@ fn greeting(
     let shared = match own.filter(|own| !own.is_follower() && !own.services.is_stopping()) {
         Some(own) => own,
         // The root group's leader has no placeholder engine, and so reads from no other group's replica.
-        None if !needs_leader && root.is_follower() && groups.replica(group).is_some() => Arc::clone(root),
+        None if !needs_leader && root.is_follower() && groups.reads(group).is_some() => Arc::clone(root),
         None => {
             let report = cluster.report();
             let leader = groups
@@ -267,7 +267,7 @@ impl Host for Caller {
 
     fn replica(&self, level: ReadLevel) -> LocalFuture<'_, Option<Client>> {
         Box::pin(async move {
-            let reads = Arc::clone(&self.shared.cluster.as_ref()?.groups().replica(self.group)?.reads);
+            let reads = self.shared.cluster.as_ref()?.groups().reads(self.group)?;
             let reader = reads.reader()?;
             reader.admit(level.freshness(reads.now_ns(), self.opened_ns)?).await.ok()?;
             Some(reader.client().clone())

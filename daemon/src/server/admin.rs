@@ -19,7 +19,6 @@ use corering_cluster::identity::{hex, unhex};
 use corering_cluster::invitation::invite;
 use corering_cluster::node::{Node, Upstream};
 use corering_cluster::status::Cluster as _;
-use corering_engine::raft::RaftGroup as _;
 use corering_exec::errors::CommandError;
 use corering_resp::{OwnedRequest, Protocol, Reply, Request};
 use futures_lite::future::block_on;
@@ -248,8 +247,7 @@ impl AdminService {
 
 /// At the leader: runs a command that a follower has forwarded.
 pub fn run_forwarded(node: &Node, request: &Value) -> Value {
-    let status = node.root_group.status();
-    if status.leader != Some(status.id) || node.client().is_none() {
+    if node.led_term().is_none() || node.client().is_none() {
         return json!({ "wait": "it is no longer the leader" });
     }
     let decoded = |args: &Value| args.as_array()?.iter().map(|arg| unhex(arg.as_str()?)).collect::<Option<Vec<_>>>();

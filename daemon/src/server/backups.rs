@@ -20,7 +20,6 @@ use corering_engine::check::has_import_marker;
 use corering_engine::layout::CONTROL_FILE;
 use corering_engine::{BackupOptions, Engine};
 use corering_exec::exit::{self, Failure};
-use corering_groups::GroupId;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -105,8 +104,7 @@ fn handle_request(mut client: UnixStream, source: &BackupSource, cluster: Option
     let report = match cluster.filter(|cluster| cluster.groups().is_grown()) {
         Some(cluster) => back_up_groups(cluster, dest, options),
         None => {
-            let leadership =
-                || cluster?.raft_status(GroupId::ROOT).filter(|it| it.leader == Some(it.id)).map(|it| it.term);
+            let leadership = || cluster?.led_term();
             let before = leadership();
             let mut backup = source().and_then(|engine| create_backup(&engine, dest, options));
             if backup.as_ref().is_err_and(|failure| failure.status == exit::DISK)

@@ -15,8 +15,6 @@ use corering_cluster::shared_secret::SharedSecret;
 use corering_cluster::status::Cluster;
 use corering_cluster::{chaos, drain, join, leadership_transfer, listener, monitor};
 use corering_engine::Engine;
-use corering_engine::raft::RaftGroup as _;
-use corering_engine::runtime::Host as _;
 use corering_exec::config::Settings;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
@@ -156,8 +154,7 @@ fn start_threads(program: &mut ProcessState, node: &Arc<Node>) -> Result<(NodeTh
     let count = options.shards.or(options.new_shards).unwrap_or(1);
     let sockets = Sockets::bind_for_node(&program.listen_settings(), count)?;
     program.identity.port = sockets.port;
-    let clock = node.root_group.clock().unwrap_or_else(|| node.machine.clock());
-    let engine = Engine::placeholder(Arc::clone(&node.machine) as _, clock);
+    let engine = Engine::placeholder(Arc::clone(&node.machine) as _, node.clock());
     let shared = program.new_server(engine, count, Some(Arc::clone(node) as Arc<dyn Cluster>));
     let addresses = sockets.addresses.join(", ");
     Ok((NodeThreads::start(node, shared, sockets)?, addresses))
@@ -192,14 +189,13 @@ impl NodeLoop<'_> {
     /// Transfers leadership before the process exits. Returns false if this node is still the
     /// leader.
     fn transfer_before_exit(&self, service: &Service) -> bool {
-        let (group, failover) = (&self.node.root_group, self.node.failover);
-        let status = group.status();
-        if status.leader == Some(status.id) {
-            let Some(successor) = leadership_transfer::best_successor(&self.node, &status) else { return false };
+        let failover = self.node.failover;
+        if self.node.led_term().is_some() {
+            let Some(successor) = leadership_transfer::successor(&self.node) else { return false };
             self.threads.close_clients(failover);
             release_clients(&self.threads, &service.shared, failover);
             let _guard = self.node.operator_lock.lock();
-            leadership_transfer::run(&self.node, successor.id);
+            leadership_transfer::run(&self.node, successor);
         }
         self.await_step_down(STEP_DOWN_NOTICE_TIMEOUT.max(failover))
     }

@@ -178,12 +178,12 @@ fn render(sources: &MetricSources) -> Option<String> {
         write_refusal(health::cluster_refuses_writes(&node, &report, grown.or(server).as_deref()), &mut text);
         write_cluster(&report, &mut text);
         backups::write(&node.groups.backup_stats(), &mut text);
-        let damaged = node.groups.replicas().iter().filter(|replica| replica.monitor.is_damaged()).count();
+        let damaged = node.groups.damaged_replica_count();
         let help = "Replicas on this node, in any role, that have a corrupt SSTable and wait for their rebuild.";
         text.single("corering_cluster_damaged_replicas", GAUGE, help, damaged);
         let ahead =
             "Offset of this machine's clock from the cluster time that is used for key expiry; positive if ahead.";
-        text.single("corering_cluster_clock_ahead_seconds", GAUGE, ahead, node.root_group.clock_skew_ms() as f64 / 1e3);
+        text.single("corering_cluster_clock_ahead_seconds", GAUGE, ahead, node.clock_skew_ms() as f64 / 1e3);
         if node.chaos.is_allowed {
             write_chaos(&node.chaos, &mut text);
         }

@@ -161,6 +161,12 @@ impl HealthMonitor {
         self.own.lock().is_damaged
     }
 
+    /// Whether this replica has yet to open its tables for the first time, and so may not know of their damage.
+    pub fn is_opening(&self) -> bool {
+        let own = self.own.lock();
+        own.applied.is_none() && !own.is_damaged
+    }
+
     /// For a replica that could not be opened or has stopped with `error`. Returns true once it may
     /// discard its data and [fetch a snapshot](super::fetch_snapshot). Returns false if the error
     /// is not about a table, or if no healthy leader has allowed that within half a minute.

@@ -233,7 +233,7 @@ impl Cluster {
             let member = |at: u16| Member {
                 id: ReplicaId(1 + u64::from(at)),
                 node: NodeId(at),
-                is_voter: at < 3,
+                is_voter: usize::from(at) < self.config.replicas.max(3),
                 metadata: [].into(),
             };
             let members = (0..self.size).map(member).collect();

@@ -14,7 +14,7 @@ use corering_simulator::{CrashKind, Fault, FaultRule, Faults, Link, Trigger};
 use super::cluster::{Cluster, FAILOVER, KEYS, MS, key_in, with_cluster};
 use super::drafts::transact;
 use super::{Bug, Canary, finds, for_each_seed};
-use crate::{GroupId, Leader};
+use crate::{Findings, GroupId, Leader};
 
 /// In failover timeouts: the time in which the cluster must adapt, and the time for which it must
 /// then serve without a failure.
@@ -122,6 +122,14 @@ fn expect_service(cluster: &Rc<Cluster>, remains: &Remains, keys: &[Vec<u8>], co
     assert!(failure.is_none(), "{context}: not served: {failure:?}\n{}", cluster.describe());
 }
 
+/// What the status promises for the root group, and for each data group.
+fn spare_voters(cluster: &Cluster) -> Option<Vec<usize>> {
+    let leader = cluster.root_leader()?;
+    let findings = Findings { faulty_disks: leader.nodes_with_faulty_disks(), ..Findings::default() };
+    let of_root = leader.root_health(&leader.root.raft.status(), &findings).spare_voters;
+    Some([of_root].into_iter().chain(leader.health(&leader.view(), &[]).iter().map(|it| it.spare_voters)).collect())
+}
+
 fn run(seed: u64, trouble: Trouble) {
     let scenario = |cluster: &Rc<Cluster>| {
         cluster.split_into(GROUPS);
@@ -134,9 +142,8 @@ fn run(seed: u64, trouble: Trouble) {
         let mut remains = inject(cluster, trouble, node, other);
         expect_service(cluster, &remains, &keys, &context);
 
-        let health = cluster.root_leader().unwrap().health(&cluster.view(), &[]);
-        let may_lose_one = health.iter().all(|group| group.spare_voters > 0);
-        assert_eq!(may_lose_one, matches!(trouble, Trouble::Delay), "{context}: {health:?}");
+        let (spares, may_lose_one) = (spare_voters(cluster).unwrap(), matches!(trouble, Trouble::Delay));
+        assert_eq!(spares, [usize::from(may_lose_one); 1 + GROUPS as usize], "{context}\n{}", cluster.describe());
         if may_lose_one {
             let victim = remains.healthy.remove(cluster.below(3) as usize);
             cluster.crash(victim, CrashKind::Machine);
@@ -152,11 +159,35 @@ fn run(seed: u64, trouble: Trouble) {
             cluster.start(node);
         }
         cluster.wait_until("every group has a spare voter again", || {
-            let health = cluster.root_leader().map(|root| root.health(&root.view(), &[]));
-            health.is_some_and(|health| health.iter().all(|group| group.spare_voters > 0))
+            spare_voters(cluster).is_some_and(|spares| !spares.contains(&0))
         });
     };
     with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario);
+}
+
+#[test]
+fn five_voters_survive_the_failures_that_the_status_allows_beside_any_trouble() {
+    use Trouble::*;
+    for trouble in [BrokenLink, LostOutgoing, Delay, HungDisk, FullDisk] {
+        let scenario = |cluster: &Rc<Cluster>| {
+            cluster.holders.lock().extend([3, 4]);
+            cluster.split_into(1);
+            cluster.wait_until("five voters", || spare_voters(cluster) == Some(vec![2, 2]));
+            let first = cluster.below(5) as u16;
+            let (keys, context) = ([b"key".to_vec()], format!("{trouble:?} at node {first}"));
+            let mut remains = inject(cluster, trouble, NodeId(first), NodeId((first + 1) % 5));
+            expect_service(cluster, &remains, &keys, &context);
+            cluster.run_for(2 * crate::UNRESPONSIVE_AFTER);
+            let promised = spare_voters(cluster).unwrap().into_iter().min().unwrap();
+            for _ in 0..promised {
+                let victim = remains.healthy.remove(cluster.below(remains.healthy.len() as u64) as usize);
+                cluster.crash(victim, CrashKind::Machine);
+            }
+            expect_service(cluster, &remains, &keys, &format!("{context}, with only {:?}", remains.healthy));
+            assert!(promised > 0, "{context}");
+        };
+        for_each_seed(0..2, |seed| with_cluster(seed, 5, Link::RELIABLE, |config| config.replicas = 5, scenario));
+    }
 }
 
 #[test]
@@ -303,19 +334,19 @@ fn a_node_that_cannot_create_files_is_not_counted_until_it_can() {
             let (machine, groups) = (cluster.world.machine(node), Arc::clone(&cluster.nodes.borrow()[&node]));
             machine.set_faults(Faults::new([FaultRule::new("*probe", fault, Trigger::From(0))]));
             cluster.run_for(Duration::from_secs(4) + 20 * FAILOVER);
-            assert!(groups.root.disk_fault().is_some_and(|text| text.contains(cause)), "{fault:?}");
+            assert!(groups.disk_fault().is_some_and(|text| text.contains(cause)), "{fault:?}");
             assert!(groups.replicas().iter().all(|replica| replica.leader().is_none()), "{}", cluster.describe());
             assert_eq!(spare_voters(), [(true, 0)].into());
 
             machine.set_faults(Faults::default());
             cluster.wait_until("the node counts again", || spare_voters() == [(true, 1)].into());
-            assert_eq!(groups.root.disk_fault(), None);
+            assert_eq!(groups.disk_fault(), None);
         }
         // The health reports deal with a disk that is just full, and let deletes through.
         let (machine, groups) = (cluster.world.machine(NodeId(0)), Arc::clone(&cluster.nodes.borrow()[&NodeId(0)]));
         machine.set_capacity(Some(1));
         cluster.run_for(Duration::from_secs(5));
-        assert_eq!(groups.root.disk_fault(), None);
+        assert_eq!(groups.disk_fault(), None);
     };
     for_each_seed(0..3, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario));
 }

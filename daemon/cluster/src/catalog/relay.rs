@@ -66,7 +66,7 @@ pub fn catch_up(node: &Node, other: &NodeInfo) -> io::Result<()> {
 
 /// Waits until the new leader of a data group has the rights of a quorum of its voters.
 pub async fn catch_up_with_quorum(node: &Arc<Node>, leader: &Leader, executor: &dyn Executor) {
-    let Some(replica) = node.groups.replica(leader.group) else { return };
+    let Some(replica) = node.groups.data_replica(leader.group) else { return };
     let members = replica.raft.status().members;
     let voters = Vec::from_iter(members.iter().filter(|member| member.is_voter).map(|member| Some(member.node)));
     let (confirmed, mut deadline) = (Arc::new(AtomicUsize::new(1)), Instant::now() + QUORUM_TIMEOUT);

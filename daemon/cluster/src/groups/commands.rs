@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use super::{root_voters, status};
 use crate::drain::link_against_quorum;
+use crate::health::damaged_replicas;
 use crate::node::Node;
 use crate::node_info::is_drained;
 use crate::protocol::Refusal;
@@ -179,7 +180,7 @@ fn back_up(node: &Node, options: ClusterBackupOptions) -> Result<String, Refusal
 
 /// Checks that every group keeps a quorum without a node. `working` are replicas of the root group.
 fn check_quorums(node: &Node, leaving: NodeId, working: &[ReplicaId]) -> Result<(), String> {
-    let (view, members) = (node.groups.view(), node.root_group.status().members);
+    let (view, members) = (status::view_with_damage(&node.groups, &damaged_replicas(node)), node.groups.members());
     let broken = [node.groups.unconfirmed_links(), node.groups.broken_links()].concat();
     let stays = |member: &&Member| {
         working.contains(&member.id)

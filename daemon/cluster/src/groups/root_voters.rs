@@ -13,7 +13,7 @@ use crate::{leadership_transfer, members};
 
 /// The replacement that is due, at the root group's leader of a cluster that has grown.
 pub fn next_step(node: &Node) -> Option<Move> {
-    node.groups.root.leader().filter(|_| node.groups.is_grown())?;
+    node.root.leader().filter(|_| node.groups.is_grown())?;
     let voters = node.root_group.status().members.iter().filter(|it| it.is_voter).map(|it| it.node).collect();
     node.groups.layout(&node.groups.view()).next_root_voter(voters)
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use corering_engine::raft::RaftGroup as _;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
 use corering_groups::placement::Layout;
@@ -10,6 +9,7 @@ use corering_groups::report::{Order, Policy};
 use corering_groups::{GroupHealth, GroupId, Groups, View};
 
 use super::commands::has_replicas_to_move;
+use crate::node::Node;
 use crate::node_info::is_drained;
 use crate::status::ClusterReport;
 use crate::transfer::{TransferProgress, describe};
@@ -38,24 +38,32 @@ pub struct GroupTotals {
     pub led: usize,
 }
 
+/// A health check may show damage before the report of the group's leader does.
+pub(crate) fn view_with_damage(groups: &Groups, damaged: &[(NodeId, GroupId)]) -> View {
+    let mut view = groups.view();
+    for (node, group) in damaged {
+        view.groups.entry(*group).and_modify(|group| group.members.unready.push(*node));
+    }
+    view
+}
+
 /// Adds the data groups to the root group's report.
-pub(crate) fn add_groups(report: &mut ClusterReport, groups: &Groups, damaged: &[(NodeId, GroupId)]) {
+pub(crate) fn add_groups(report: &mut ClusterReport, node: &Node, damaged: &[(NodeId, GroupId)]) {
+    let groups = &node.groups;
     let describe_full = |node| {
         format!(
             "the disk of node {node} is full or nearly so: it loses its votes, or stops writes if the others are short of space too"
         )
     };
     if !groups.is_grown() {
-        return report.warnings.extend(groups.root.monitor.full_nodes().into_iter().map(describe_full));
+        return report.warnings.extend(node.root.monitor.full_nodes().into_iter().map(describe_full));
     }
-    let (mut view, orders) = (groups.view(), groups.orders());
+    let (view, orders) = (view_with_damage(groups, damaged), groups.orders());
     for (node, group) in damaged {
         report.warnings.push(format!("node {node} has a damaged table in group {group}; see its log"));
-        // The report of the group's leader may arrive later.
-        view.groups.entry(*group).and_modify(|group| group.members.unready.push(*node));
     }
     let health = groups.health(&view, &Vec::from_iter(report.unreachable.iter().copied().map(NodeId)));
-    let shortage = groups.root.leader().and_then(|_| groups.space_shortage(&view));
+    let shortage = node.root.leader().and_then(|_| groups.space_shortage(&view));
     let own = groups.own_node().and_then(|node| view.nodes.get(&node)).map_or(&[][..], |(own, _)| &own.replicas);
     let transfers = view.nodes.values().flat_map(|(node, _)| &node.transfers);
     report.totals = GroupTotals {
@@ -106,7 +114,7 @@ pub(crate) fn describe_drains(groups: &Groups) -> String {
         let is_unfinished = groups.is_grown() && is_needed(groups.view());
         format!("node {node} is {}; ", if is_unfinished { "still draining, so do not stop it" } else { "drained" })
     };
-    groups.root.raft.status().members.iter().filter(|member| is_drained(member)).map(|it| describe(it.node)).collect()
+    groups.members().iter().filter(|member| is_drained(member)).map(|it| describe(it.node)).collect()
 }
 
 /// A sentence on the group that is closest to failure.

@@ -42,7 +42,8 @@ pub(crate) fn answer(node: &Node) -> Value {
             "last": replica.last_logged().ok().flatten().map(|last| [last.term.0, last.index.0]),
         })
     };
-    node.groups.replicas().iter().map(|replica| (replica.group.to_string(), describe(replica))).collect()
+    let replicas = node.groups.data_replicas();
+    replicas.iter().chain([&node.root]).map(|replica| (replica.group.to_string(), describe(replica))).collect()
 }
 
 /// The members that a stopped replica last knew.

@@ -12,7 +12,6 @@ use corering_engine::Error;
 use corering_engine::raft::{LogIndex, RaftStatus};
 use corering_engine::runtime::LocalFuture;
 use corering_exec::errors::{CommandError, CommandResult};
-use corering_groups::GroupId;
 use corering_resp::Request;
 use corering_types::args::integer;
 use futures_lite::future;
@@ -126,8 +125,8 @@ async fn wait_until_durable(
         return Ok(Some(DurableAt { local: 1, followers: 0 }));
     };
     let is_in_exec = session.info().is_running("exec");
-    let group = session.shared().group.as_ref().map_or(GroupId::ROOT, |leader| leader.group);
-    let status_as_leader = || cluster.raft_status(group).filter(|it| it.leader == Some(it.id)).ok_or(Error::Closed);
+    let client = session.client().clone();
+    let status_as_leader = || cluster.groups().log_of(&client).ok_or(Error::Closed);
     let (entry, mut interval) = (status_as_leader()?.commit_index, POLL_MIN);
     loop {
         let status = status_as_leader()?;

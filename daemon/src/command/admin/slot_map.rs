@@ -27,7 +27,7 @@ fn slot_addresses(cluster: &dyn Cluster) -> Option<BTreeMap<u16, (String, u16)>>
     let address = |info: NodeInfo| {
         Some((info.client_address.rsplit_once(':')?.0.trim_matches(['[', ']']).to_owned(), info.slot_port?))
     };
-    let members = cluster.raft_status(GroupId::ROOT)?.members;
+    let members = cluster.groups().members();
     members.iter().map(|it| Some((it.node.0, address(NodeInfo::from_member(it)?)?))).collect()
 }
 

@@ -22,7 +22,7 @@ pub fn group_of(shared: &Shared) -> Option<Group> {
     let (groups, client) = (Arc::clone(shared.cluster.as_ref()?.groups()), shared.engine.client());
     client.slots()?;
     // If it has not stopped by now, the root group's leader was this engine's.
-    let leader = shared.group.clone().or_else(|| groups.root.leader().filter(|_| !shared.services.is_stopping()))?;
+    let leader = shared.group.clone().or_else(|| groups.root_leader().filter(|_| !shared.services.is_stopping()))?;
     let commands = Arc::new(Commands { client, services: Arc::clone(&shared.services) });
     Some(Group { groups, leader, commands, transactions: Arc::clone(&shared.transactions) })
 }

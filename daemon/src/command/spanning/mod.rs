@@ -86,7 +86,7 @@ impl Spanning {
     fn new(session: &Session) -> Result<Spanning, CommandError> {
         let (cluster, own) = session.cluster().zip(session.client().slots()).ok_or(UNAVAILABLE)?;
         let groups = Arc::clone(cluster.groups());
-        let leader = session.shared().group.clone().or_else(|| groups.root.leader()).ok_or(Error::Closed)?;
+        let leader = session.shared().group.clone().or_else(|| groups.root_leader()).ok_or(Error::Closed)?;
         let map = Arc::clone(&groups.slot_map());
         let writer = session
             .caching()

@@ -10,7 +10,7 @@ use crate::connection::shared::Shared;
 /// the database, as those of a single group's leader do.
 pub fn write_engines(shared: &Shared, sums: &mut Sums, text: &mut Exposition) {
     let Some(groups) = shared.cluster.as_ref().map(|cluster| cluster.groups()) else { return };
-    let pages = shared.led_groups().into_iter().chain(groups.root.leader()).map(|leader| {
+    let pages = shared.led_groups().into_iter().chain(groups.root_leader()).map(|leader| {
         let mut page = Exposition::default();
         write_engine(&leader.engine, &mut page);
         prepared::write(&leader.client, &mut page);

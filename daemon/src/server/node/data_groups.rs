@@ -79,7 +79,7 @@ impl GroupService for DataGroups {
     }
 
     fn check_split(&self, leader: &Leader) -> SplitCheck {
-        let replicas = self.threads.node.groups.replicas().len();
+        let replicas = self.threads.node.groups.data_replicas().len() + 1;
         if !descriptors::suffice_for_split(&self.threads.shared, replicas) {
             let advice = "its leader needs a higher limit of open files (ulimit -n, LimitNOFILE=)";
             return SplitCheck::Refused(format!("group {} cannot split: {advice}", leader.group));

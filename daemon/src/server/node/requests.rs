@@ -398,7 +398,7 @@ impl NodeConnection {
         if groups.is_grown() {
             let Reach::Keys(span) = *reach else { return false };
             let Some(local) =
-                groups.slot_map().range_of(span.lowest).and_then(|slots| groups.replica(GroupId::of(slots)))
+                groups.slot_map().range_of(span.lowest).and_then(|slots| groups.data_replica(GroupId::of(slots)))
             else {
                 return false;
             };

@@ -13,7 +13,6 @@ use corering_cluster::node::Node;
 use corering_groups::GroupId;
 
 use corering_engine::Local;
-use corering_engine::raft::RaftGroup as _;
 use corering_engine::receipts::BatchId;
 use corering_engine::runtime::{Host as _, TaskClass};
 use corering_exec::exit::{self, Failure};
@@ -204,7 +203,7 @@ impl NodeThread {
 
     fn lead(self: &Rc<Self>, shared: Arc<Shared>) -> Rc<ServerThread> {
         self.root_link.uplink.take().iter().for_each(|uplink| uplink.link.close());
-        self.root_link.term.set(self.node.root_group.status().term);
+        self.root_link.term.set(self.node.term());
         if self.follower.shard.index() == 0 {
             self.spawn(Rc::clone(self).await_subscribers(Arc::clone(&shared)));
         }
