@@ -361,6 +361,33 @@ fn drain_does_not_count_on_a_node_that_has_just_restarted_with_damage() {
     }
 }
 
+#[test]
+fn a_repair_does_not_count_on_a_drained_node() {
+    for is_grown in [false, true] {
+        let mut cluster = Cluster::bootstrap_after(&["--groups-per-node", "1"], |cluster| {
+            Client::connect(cluster.port(0)).ok("SET key value");
+        });
+        if is_grown {
+            crate::cluster_groups::grow(&cluster);
+        }
+        until("node 2 may be stopped", || cluster.run(&["cluster", "drain", "2"]).is_ok());
+        cluster.stop(1);
+        damage_table_ends(&cluster.dir(1).join(if is_grown { "groups" } else { "" }), true);
+        cluster.start(1, &[]);
+        until("node 1 finds the damage", || log(&cluster, 1).contains("this replica has a damaged table"));
+        std::thread::sleep(Duration::from_secs(2));
+        let is_repairing =
+            |cluster: &Cluster| (0..NODES).any(|at| log(cluster, at).contains("no vote until it is rebuilt"));
+        assert!(!is_repairing(&cluster), "{}", cluster.logs());
+        cluster.stop(2);
+        until("writes go on", || {
+            Client::connect(cluster.port(0)).try_call(&["SET", "key", "new"]).is_ok_and(|it| !it.is_error())
+        });
+        cluster.start(2, &[]);
+        until("the repair starts", || is_repairing(&cluster));
+    }
+}
+
 /// Damages the blocks that have the word `MARKED`. The tables must not be compressed.
 fn damage_marked_blocks(dir: &Path) {
     damage_blocks_with(dir, "MARKED");

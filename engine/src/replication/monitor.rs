@@ -63,6 +63,7 @@ struct OwnHealth {
     damaged_table: Option<PathBuf>,
     rebuild: Option<ReplicaId>,
     refuses_writes_for: Option<NodeId>,
+    stopping: Vec<NodeId>,
 }
 
 impl HealthMonitor {
@@ -140,6 +141,15 @@ impl HealthMonitor {
 
     pub(super) fn note_refusal(&self, full: Option<NodeId>) {
         self.own.lock().refuses_writes_for = full;
+    }
+
+    /// Names the nodes that an operator may stop at any time. No repair relies on their votes.
+    pub fn note_stopping(&self, nodes: &[NodeId]) {
+        nodes.clone_into(&mut self.own.lock().stopping);
+    }
+
+    pub(super) fn stopping(&self) -> Vec<NodeId> {
+        self.own.lock().stopping.clone()
     }
 
     /// The learners that must not be promoted, because they are damaged, or their disks would stop writes.

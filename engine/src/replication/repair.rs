@@ -2,7 +2,8 @@
 //!
 //! Guards: a replica discards its data only after its demotion to learner is committed, and only
 //! while the leader knows of no damage of its own. One voter is repaired at a time, and only while
-//! all others are up to date. A repair therefore never costs the quorum.
+//! all others are up to date. A repair therefore never costs the quorum, nor the failure that the
+//! status or a drain has allowed before the damage was known.
 //!
 //! | state | next step | after a crash or a failover |
 //! |---|---|---|
@@ -14,6 +15,7 @@
 use std::time::Duration;
 
 use corering_raft::{LogIndex, Member, Members, RaftStatus, ReplicaId};
+use corering_runtime::peers::NodeId;
 
 /// A replica that has been silent for longer is not relied on.
 const SILENT_MAX: Duration = Duration::from_millis(500);
@@ -66,6 +68,13 @@ pub fn next_step(status: &RaftStatus, damaged: &[ReplicaId], recent: LogIndex) -
     can_spare_one.then(|| demote(status, voter))
 }
 
+/// Whether the voters in `next` will have a quorum. Until damage has been known for a while, a node
+/// that was stopped before that still looks as if it were up.
+pub(super) fn can_rely_on(next: &Members, stopping: &[NodeId], damage_known_for: Duration) -> bool {
+    let voters = || next.iter().filter(|member| member.is_voter);
+    damage_known_for > SILENT_MAX && 2 * voters().filter(|it| stopping.contains(&it.node)).count() < voters().count()
+}
+
 pub fn demote(status: &RaftStatus, voter: ReplicaId) -> RepairStep {
     let after = |member: &Member| Member { is_voter: member.is_voter && member.id != voter, ..member.clone() };
     RepairStep::Demote(status.members.iter().map(after).collect())
@@ -74,7 +83,6 @@ pub fn demote(status: &RaftStatus, voter: ReplicaId) -> RepairStep {
 #[cfg(test)]
 mod tests {
     use corering_raft::Term;
-    use corering_runtime::peers::NodeId;
 
     use super::*;
 
@@ -104,6 +112,13 @@ mod tests {
             since_last_contact: [2, 3].map(|id| (ReplicaId(id), silent(id))).into(),
         };
         next_step(&status, &damaged.iter().copied().map(ReplicaId).collect::<Vec<_>>(), last)
+    }
+
+    #[test]
+    fn a_demotion_relies_on_no_voter_that_may_stop_or_may_just_have_stopped() {
+        let (next, long) = (members(&[1, 2]), 2 * SILENT_MAX);
+        assert!(can_rely_on(&next, &[NodeId(3)], long));
+        assert!(!can_rely_on(&next, &[NodeId(2)], long) && !can_rely_on(&next, &[], SILENT_MAX));
     }
 
     #[test]

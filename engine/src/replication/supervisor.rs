@@ -12,7 +12,7 @@ use corering_raft::{LogIndex, RaftStatus, ReplicaId};
 
 use super::full_disk::Disks;
 use super::leader::LeaderContext;
-use super::monitor::{HealthMonitor, SLOW_TICKS};
+use super::monitor::{HealthMonitor, SLOW_TICKS, TICK};
 use super::repair::{self, RepairStep};
 use super::space::{Admission, QuotaLimit};
 use crate::shard::table_manager::disk_budget::DiskBudget;
@@ -36,6 +36,8 @@ pub(super) struct Supervisor {
     /// A replica to be rebuilt, and the last log index when it was first seen as a learner.
     rebuild: Option<(ReplicaId, LogIndex)>,
     has_started_transfer: bool,
+    /// For how many ticks a voter has been known to be damaged.
+    damaged_ticks: u32,
 }
 
 impl Supervisor {
@@ -55,6 +57,7 @@ impl Supervisor {
             recent: status.commit_index,
             rebuild: None,
             has_started_transfer: false,
+            damaged_ticks: 0,
         };
         supervisor.limit_writes(&status);
         supervisor
@@ -130,7 +133,14 @@ impl Supervisor {
     fn repair(&mut self, status: &RaftStatus, is_slow_tick: bool) {
         let group = &self.context.group;
         let damaged = self.monitor.damaged(status);
-        let (step, cause) = match repair::next_step(status, &damaged, self.recent) {
+        let has_damaged_voter = status.members.iter().any(|it| it.is_voter && damaged.contains(&it.id));
+        let known_for = TICK * self.damaged_ticks;
+        self.damaged_ticks = if has_damaged_voter { self.damaged_ticks.saturating_add(1) } else { 0 };
+        let is_safe = |step: &RepairStep| match step {
+            RepairStep::Demote(next) => repair::can_rely_on(next, &self.monitor.stopping(), known_for),
+            RepairStep::TransferLeadership(_) | RepairStep::Rebuild(_) => true,
+        };
+        let (step, cause) = match repair::next_step(status, &damaged, self.recent).filter(is_safe) {
             // It may stop afterwards, so the others must have a quorum without it.
             None if is_slow_tick
                 && self.context.entries.cannot_flush()

@@ -222,6 +222,15 @@ pub(super) fn has_replicas_to_move(groups: &Groups, view: &View, drained: NodeId
     held.any(|group| will_leave(drained, &group.members.voters, &active, replicas))
 }
 
+/// Tells this node's replicas which nodes may be stopped. One that has replicas to move may not, and
+/// the move may need a repair first.
+pub(crate) fn publish_drains(node: &Node, members: &[Member]) {
+    let groups = &node.groups;
+    let drained = members.iter().filter(|member| is_drained(member)).map(|member| member.node);
+    let stopping = Vec::from_iter(drained.filter(|it| !has_replicas_to_move(groups, &groups.view(), *it)));
+    groups.data_replicas().iter().chain([&node.root]).for_each(|replica| replica.monitor.note_stopping(&stopping));
+}
+
 /// Drains a node in the root group, then waits until the others have taken over all that they can.
 pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let (groups, status) = (&node.groups, node.root_group.status());
@@ -231,6 +240,14 @@ pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let target = members::find(&status, name).map_err(Refusal::Refused)?;
     check_votes_can_move(groups, target.node, status.members.len()).map_err(Refusal::Refused)?;
     if !is_drained(target) {
+        // The drain would hold up the repair for which it must wait.
+        if !has_replicas_to_move(groups, &groups.view(), target.node) {
+            let (_, working) = members::await_working(node, Some(target.node))?;
+            if let Some((other, _)) = damaged_replicas(node).into_iter().find(|(other, _)| *other != target.node) {
+                let explain = |cause| Refusal::Wait(format!("{cause}: node {other} has a damaged table"));
+                check_quorums(node, target.node, &working).map_err(explain)?;
+            }
+        }
         crate::drain::drain(node, name)?;
     }
     let (view, number) = (await_leaders(groups)?, target.node);
