@@ -17,8 +17,10 @@ use crate::{GroupId, Groups};
 
 /// In failover timeouts: by how much nodes may differ in noticing that reports end or resume.
 const REPORTS_AGREE: u64 = 4;
-/// In failover timeouts: the pause between two transfers of a group to the same node. One with a slow disk hands it back.
-const TRANSFER_PAUSE: u64 = 20;
+/// In failover timeouts: the pause between two transfers of a group to the same node, which doubles each time.
+/// A transfer can time out under load, but a node with a slow disk hands the group back every time.
+const TRANSFER_PAUSE_MIN: u64 = 2;
+const TRANSFER_PAUSE_MAX: u64 = 20;
 /// A stopped node's state must expire before failing health checks count as a broken link.
 const INTERVAL_MAX: Duration = Duration::from_millis(400);
 /// In intervals.
@@ -31,8 +33,14 @@ pub(crate) struct Links {
     checked: LinkState,
     sent: LinkState,
     due_ns: u64,
-    /// When this node last gave a leadership to another because of a broken link.
-    transferred_ns: BTreeMap<(GroupId, NodeId), u64>,
+    /// For each leadership that this node recently gave to another because of a broken link.
+    pauses: BTreeMap<(GroupId, NodeId), TransferPause>,
+}
+
+#[derive(Default)]
+struct TransferPause {
+    failovers: u64,
+    ends_ns: u64,
 }
 
 impl Groups {
@@ -100,14 +108,13 @@ impl Groups {
         if !self.links.lock().table.is_at_broken_link(own, now_ns) {
             return None;
         }
-        let pause_ns = TRANSFER_PAUSE * self.failover_ns();
-        self.links.lock().transferred_ns.retain(|_, at_ns| now_ns < *at_ns + pause_ns);
+        self.links.lock().pauses.retain(|_, pause| now_ns < pause.ends_ns + TRANSFER_PAUSE_MAX * self.failover_ns());
         let (replica, view, nodes) = (self.replica(group)?, self.view(), self.root.raft.status().members);
         let status = replica.raft.status();
         let unready = replica.unready(&status);
         let may_lead = |member: &&Member| {
             can_lead(member)
-                && !self.links.lock().transferred_ns.contains_key(&(group, member.node))
+                && self.links.lock().pauses.get(&(group, member.node)).is_none_or(|pause| pause.ends_ns <= now_ns)
                 && unready.iter().all(|(id, _)| *id != member.id)
                 && nodes.iter().any(|it| it.node == member.node && self.env.may_hold_data(it))
         };
@@ -119,9 +126,16 @@ impl Groups {
         if rank(best.node) <= rank(own) || planted(Canary::LeadAtBrokenLink) {
             return None;
         }
-        self.links.lock().transferred_ns.insert((group, best.node), now_ns);
+        self.pause_transfers(group, best.node);
         let of_group = if self.is_grown() { format!(" of group {group}") } else { String::new() };
         tracing::warn!("transferring the leadership{of_group}, because a link of this node is broken");
         Some(best.id)
+    }
+
+    fn pause_transfers(&self, group: GroupId, to: NodeId) {
+        let mut links = self.links.lock();
+        let pause = links.pauses.entry((group, to)).or_default();
+        pause.failovers = (2 * pause.failovers).clamp(TRANSFER_PAUSE_MIN, TRANSFER_PAUSE_MAX);
+        pause.ends_ns = self.now_ns() + pause.failovers * self.failover_ns();
     }
 }

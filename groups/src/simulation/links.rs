@@ -117,7 +117,13 @@ fn the_leader_of_the_only_group_finds_the_voter_between_the_ends_of_a_broken_lin
         assert_eq!((successor_after(1), root.broken_links()), (None, Vec::new()));
         fail_checks(cluster, |from, to| (from, to) == (far, own));
         assert_eq!(successor_after(10), None);
-        assert_eq!(successor_after(10), Some(cluster.nodes.borrow()[&middle].root.raft.status().id));
+        let best = Some(cluster.nodes.borrow()[&middle].root.raft.status().id);
+        assert_eq!(successor_after(10), best);
+        // The transfer does not happen, so it is retried: soon at first, and again after a quiet time.
+        let pause = || (1..30).find(|_| successor_after(1) == best);
+        assert_eq!([(); 6].map(|()| pause()), [2, 4, 8, 16, 20, 20].map(Some));
+        assert_eq!(successor_after(40), best);
+        assert_eq!(pause(), Some(2));
         // If the leadership comes back, each of the others is tried once.
         fail_checks(cluster, |from, to| from == own || to == own);
         let tried = [30, 0, 0].map(successor_after);
