@@ -151,11 +151,12 @@ impl LocalReplica {
             }
             Ended::NeedsSnapshot
         };
-        let stopped = async {
-            self.stop.wait().await;
-            Ended::Stopped
-        };
-        or(allowed, stopped).await
+        or(allowed, self.await_stop()).await
+    }
+
+    async fn await_stop(&self) -> Ended {
+        self.stop.wait().await;
+        Ended::Stopped
     }
 
     pub(crate) fn report(&self) -> Option<ReplicaReport> {
@@ -196,12 +197,12 @@ impl Groups {
             local.monitor.start(executor);
             let ended = self.run_openings(local, executor, open).await;
             local.state.lock().client = None;
-            match ended {
-                Err(error) if local.monitor.await_rebuild_permission(&error, &**executor).await => {
-                    Ok(Ended::NeedsSnapshot)
-                }
-                ended => ended,
-            }
+            let Err(error) = ended else { return ended };
+            let repair = async {
+                let is_allowed = local.monitor.await_rebuild_permission(&error, &**executor).await;
+                if is_allowed { Ok(Ended::NeedsSnapshot) } else { Err(error) }
+            };
+            or(repair, async { Ok(local.await_stop().await) }).await
         })
     }
 

@@ -118,6 +118,13 @@ fn warnings(node: &Node, health: &RootHealth) -> Vec<String> {
     for Member { node, .. } in &health.damaged {
         all.push(format!("node {node} has a damaged table, and only a healthy leader can rebuild it; see its log"));
     }
+    let in_data_groups = damaged_replicas(node).into_iter().map(|(number, _)| number);
+    let damaged = Vec::from_iter(health.damaged.iter().map(|member| member.node).chain(in_data_groups));
+    for drained in node.root.monitor.stopping().iter().filter(|drained| damaged.iter().any(|it| it != *drained)) {
+        all.push(format!(
+            "a repair waits if its quorum needs the drained node {drained}: restart or `resume` that node"
+        ));
+    }
     all.extend(unequal_peer_settings(node));
     // With several groups, the broken links of all nodes are listed with those.
     for (one, other) in health.broken_links.iter().filter(|_| !node.groups.is_grown()) {

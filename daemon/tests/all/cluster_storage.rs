@@ -379,6 +379,7 @@ fn a_repair_does_not_count_on_a_drained_node() {
         let is_repairing =
             |cluster: &Cluster| (0..NODES).any(|at| log(cluster, at).contains("no vote until it is rebuilt"));
         assert!(!is_repairing(&cluster), "{}", cluster.logs());
+        await_status(&cluster, "a repair waits if its quorum needs the drained node 2");
         cluster.stop(2);
         until("writes go on", || {
             Client::connect(cluster.port(0)).try_call(&["SET", "key", "new"]).is_ok_and(|it| !it.is_error())
@@ -386,6 +387,25 @@ fn a_repair_does_not_count_on_a_drained_node() {
         cluster.start(2, &[]);
         until("the repair starts", || is_repairing(&cluster));
     }
+}
+
+#[test]
+fn a_node_that_cannot_open_a_table_keeps_voting_while_another_is_drained() {
+    let mut cluster = Cluster::bootstrap_after(&[], |cluster| Client::connect(cluster.port(0)).ok("SET key value"));
+    until("node 2 may be stopped", || cluster.run(&["cluster", "drain", "2"]).is_ok());
+    cluster.stop(1);
+    damage_table_ends(&cluster.dir(1), false);
+    cluster.start(1, &[]);
+    await_status(&cluster, "node 1 has a damaged table");
+    cluster.stop(1);
+    cluster.start(1, &[]);
+    assert!(!log(&cluster, 1).contains("has not closed in time"), "{}", log(&cluster, 1));
+    // Longer than it would otherwise wait for its repair.
+    std::thread::sleep(Duration::from_secs(33));
+    cluster.stop(2);
+    until("writes go on", || !set(&cluster, 0, 100).is_error());
+    cluster.start(2, &[]);
+    until("node 1 is rebuilt", || log(&cluster, 1).matches("joined the cluster").count() == 2);
 }
 
 /// Damages the blocks that have the word `MARKED`. The tables must not be compressed.

@@ -50,13 +50,14 @@ impl Disks<'_> {
         self.status.members.iter().filter(move |member| has_quorum && !member.is_voter)
     }
 
-    /// `recent` is the commit index of a moment ago.
-    pub fn next_step(&self, voters_wanted: usize, recent: LogIndex) -> Option<RepairStep> {
+    /// `recent` is the commit index of a moment ago. The nodes in `stopping` count as down.
+    pub fn next_step(&self, voters_wanted: usize, recent: LogIndex, stopping: &[NodeId]) -> Option<RepairStep> {
         let status = self.status;
         let short = self.voters().filter(|voter| self.is_short(voter)).max_by_key(|voter| voter.id == status.id)?.id;
         let is_up = |id| id == status.id || is_current(status, id, recent);
         let ample = self.voters().filter(|voter| self.has(voter, AMPLE) == Some(true) && is_up(voter.id));
-        let ample: Vec<ReplicaId> = ample.map(|voter| voter.id).collect();
+        let ample: Vec<ReplicaId> =
+            ample.filter(|voter| !stopping.contains(&voter.node)).map(|voter| voter.id).collect();
         let voters = self.voters().count().max(voters_wanted.min(status.members.len()));
         (2 * ample.len() > voters)
             .then(|| if short == status.id { RepairStep::TransferLeadership(ample[0]) } else { demote(status, short) })
@@ -71,7 +72,7 @@ mod tests {
 
     use super::*;
 
-    /// Replica 0 leads. A member is `V`oter, `D`ead voter or `L`earner, and its headroom in multiples.
+    /// Replica 0 leads. A member is `V`oter, `D`ead or `S`topping voter, or `L`earner, and its headroom in multiples.
     fn decide(replicas: &str, voters_wanted: usize) -> (String, Vec<u64>) {
         let replicas = Vec::from_iter((0..).zip(replicas.split(' ').map(|word| word.split_at(1))));
         let (last, node) = (LogIndex(9), |id: u64| NodeId(id as u16));
@@ -93,7 +94,8 @@ mod tests {
             (node(*id), HealthReport { from, applied: last, headroom, resume: 100, is_damaged: false, rebuild: None })
         }));
         let disks = Disks { status: &status, reports: &reports };
-        let step = match disks.next_step(voters_wanted, last) {
+        let stopping = Vec::from_iter(replicas.iter().filter(|(_, (role, _))| *role == "S").map(|(id, _)| node(*id)));
+        let step = match disks.next_step(voters_wanted, last, &stopping) {
             Some(RepairStep::TransferLeadership(to)) => format!("transfer to {}", to.0),
             Some(RepairStep::Demote(next)) => next.iter().map(|it| if it.is_voter { 'V' } else { 'L' }).collect(),
             Some(RepairStep::Rebuild(_)) | None => String::new(),
@@ -109,6 +111,9 @@ mod tests {
             ("V0 V8 V8", 3, "transfer to 1", &[]),
             ("V8 V7 V0", 3, "", &[]),
             ("V8 D8 V0", 3, "", &[]),
+            ("V8 S8 V0", 3, "", &[]),
+            ("V8 V8 S0", 3, "VVL", &[]),
+            ("V0 S8 V8 V8 V8", 5, "transfer to 2", &[]),
             ("V2 V2 L0", 3, "", &[2]),
             ("V2 V1 L0", 3, "", &[]),
             ("V8 V0 L0", 3, "", &[]),

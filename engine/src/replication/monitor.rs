@@ -14,7 +14,7 @@ use std::time::Duration;
 use corering_base::error::Error;
 use corering_base::event::Event;
 use corering_raft::format::peer::{appends_entries, demands_snapshot};
-use corering_raft::{LogIndex, RaftGroup, RaftOptions, RaftStatus, ReplicaId};
+use corering_raft::{LogIndex, Member, RaftGroup, RaftOptions, RaftStatus, ReplicaId};
 use corering_runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_runtime::{Clock, Executor, Fs, Host, TaskClass};
 use parking_lot::Mutex;
@@ -143,12 +143,13 @@ impl HealthMonitor {
         self.own.lock().refuses_writes_for = full;
     }
 
-    /// Names the nodes that an operator may stop at any time. No repair relies on their votes.
+    /// Names the nodes that an operator may stop at any time. No demotion relies on their votes.
     pub fn note_stopping(&self, nodes: &[NodeId]) {
         nodes.clone_into(&mut self.own.lock().stopping);
     }
 
-    pub(super) fn stopping(&self) -> Vec<NodeId> {
+    /// See [`note_stopping`](Self::note_stopping).
+    pub fn stopping(&self) -> Vec<NodeId> {
         self.own.lock().stopping.clone()
     }
 
@@ -179,13 +180,14 @@ impl HealthMonitor {
 
     /// For a replica that could not be opened or has stopped with `error`. Returns true once it may
     /// discard its data and [fetch a snapshot](super::fetch_snapshot). Returns false if the error
-    /// is not about a table, or if no healthy leader has allowed that within half a minute.
+    /// is not about a table, or if no healthy leader has allowed that within half a minute. The time in
+    /// which a drain holds up the repair does not count, because the quorum then needs this vote.
     pub async fn await_rebuild_permission(&self, error: &Error, executor: &dyn Executor) -> bool {
         if !is_table_damage(error) {
             return false;
         }
-        let mut transferred_in = None;
-        for _ in 0..REBUILD_WAIT_TICKS {
+        let (mut transferred_in, mut ticks) = (None, 0);
+        while ticks < REBUILD_WAIT_TICKS {
             // The supervisor of a promotion that has failed sees no tables, and so may forget the damage.
             self.note_damage(error);
             let status = self.group.status();
@@ -197,6 +199,9 @@ impl HealthMonitor {
                 let target = repair::transfer_target(&status, &self.damaged(&status), status.commit_index);
                 transferred_in = self.group.transfer_leadership(status.term, target).is_ok().then_some(status.term);
             }
+            let is_other_voter = |member: &&Member| member.is_voter && member.id != status.id;
+            let stopping = self.stopping();
+            ticks += u64::from(!status.members.iter().filter(is_other_voter).any(|it| stopping.contains(&it.node)));
             executor.sleep(TICK).await;
         }
         self.may_rebuild()

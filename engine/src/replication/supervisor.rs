@@ -151,7 +151,7 @@ impl Supervisor {
             }
             None => {
                 let disks = Disks { status, reports: &self.monitor.reports(status) };
-                (disks.next_step(self.voters_wanted, self.recent), Cause::FullDisk)
+                (disks.next_step(self.voters_wanted, self.recent, &self.monitor.stopping()), Cause::FullDisk)
             }
             step => (step, Cause::Damage),
         };

@@ -180,7 +180,8 @@ fn back_up(node: &Node, options: ClusterBackupOptions) -> Result<String, Refusal
 
 /// Checks that every group keeps a quorum without a node. `working` are replicas of the root group.
 fn check_quorums(node: &Node, leaving: NodeId, working: &[ReplicaId]) -> Result<(), String> {
-    let (view, members) = (status::view_with_damage(&node.groups, &damaged_replicas(node)), node.groups.members());
+    let damaged = damaged_replicas(node);
+    let (view, members) = (status::view_with_damage(&node.groups, &damaged), node.groups.members());
     let broken = [node.groups.unconfirmed_links(), node.groups.broken_links()].concat();
     let stays = |member: &&Member| {
         working.contains(&member.id)
@@ -195,7 +196,10 @@ fn check_quorums(node: &Node, leaving: NodeId, working: &[ReplicaId]) -> Result<
         let ready = Vec::from_iter(voters.iter().copied().filter(is_ready));
         2 * ready.len() <= voters.len() || link_against_quorum(&ready, voters.len(), &broken).is_some()
     });
-    weak.map_or(Ok(()), |(group, _)| Err(format!("group {group} would stop without node {leaving}")))
+    let Some((group, _)) = weak else { return Ok(()) };
+    let cause = damaged.iter().find(|(other, of)| *other != leaving && of == group);
+    let cause = cause.map(|(other, _)| format!(": node {other} has a damaged table, which must be repaired first"));
+    Err(format!("group {group} would stop without node {leaving}{}", cause.unwrap_or_default()))
 }
 
 /// With two nodes, the second replica of a group stays a learner, so nothing replaces its only voter.
@@ -243,9 +247,8 @@ pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
         // The drain would hold up the repair for which it must wait.
         if !has_replicas_to_move(groups, &groups.view(), target.node) {
             let (_, working) = members::await_working(node, Some(target.node))?;
-            if let Some((other, _)) = damaged_replicas(node).into_iter().find(|(other, _)| *other != target.node) {
-                let explain = |cause| Refusal::Wait(format!("{cause}: node {other} has a damaged table"));
-                check_quorums(node, target.node, &working).map_err(explain)?;
+            if damaged_replicas(node).iter().any(|(other, _)| *other != target.node) {
+                check_quorums(node, target.node, &working).map_err(Refusal::Wait)?;
             }
         }
         crate::drain::drain(node, name)?;
