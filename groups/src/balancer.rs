@@ -22,6 +22,8 @@ const SLOT_BYTES_MIN: f64 = 65_536.0;
 /// In failover timeouts: how long a split or a leadership transfer is tried, and the pause before
 /// the same transfer is ordered again. A leader with a slow disk hands its leadership back.
 const ORDER_TIMEOUT: u64 = 20;
+/// In failover timeouts: that pause if the leader is leaving, because an operator is waiting.
+const LEAVING_PAUSE: u64 = 2;
 /// In failover timeouts: the period over which the load is measured.
 const LOAD_PERIOD: u64 = 30;
 
@@ -226,7 +228,11 @@ impl Groups {
         let in_force = {
             let mut balancer = self.balancer.lock();
             balancer.requested.retain(|slots| view.groups.values().any(|group| group.slots == *slots));
-            balancer.recent.retain(|(_, at_ns)| is_recent(*at_ns));
+            let pause = |order: &Order| match layout.groups.get(&order.group()).map(|it| layout.state(it.leader)) {
+                Some(NodeState::Leaving) => LEAVING_PAUSE,
+                Some(NodeState::Active | NodeState::Silent) | None => ORDER_TIMEOUT,
+            };
+            balancer.recent.retain(|(order, at_ns)| now_ns - at_ns < pause(order) * self.failover_ns());
             let is_up = |node: &NodeId| self.is_reporting(&view, *node) && !faulty.contains(node);
             balancer.orders.retain(|(order, at_ns)| stays_in_force(&view, &layout, *order, is_recent(*at_ns), is_up));
             balancer.orders()
@@ -249,7 +255,12 @@ impl Groups {
             if is_first && is_free && is_ready(&view, order) && recent.iter().all(|(other, _)| *other != order) {
                 tracing::info!("balancing: {order}");
                 orders.push((order, now_ns));
-                recent.extend(matches!(order, Order::Lead { .. }).then_some((order, now_ns)));
+                if let Order::Lead { group, .. } = order {
+                    // The present leader has not handed the group back, so it may get it again.
+                    let kept = view.groups[&group].leader.map(|to| Order::Lead { group, to });
+                    recent.retain(|(other, _)| Some(*other) != kept);
+                    recent.push((order, now_ns));
+                }
             }
         }
     }

@@ -66,6 +66,27 @@ fn a_new_node_takes_its_share_and_a_dead_or_drained_one_loses_it() {
     });
 }
 
+#[test]
+fn leaders_move_without_a_pause_when_a_node_is_drained_and_resumed_again() {
+    let drain_and_resume = |cluster: &Rc<Cluster>| {
+        cluster.split_into(1);
+        cluster.settle();
+        let root = cluster.root_leader().unwrap();
+        for holders in [2, 3, 2, 3, 2, 3] {
+            let start_ns = root.now_ns();
+            *cluster.holders.lock() = (0..holders).collect();
+            cluster.settle();
+            let leads = cluster.view().groups.values().any(|group| group.leader == Some(NodeId(2)));
+            assert_eq!(leads, holders == 3);
+            let failovers = (root.now_ns() - start_ns) / root.failover_ns();
+            assert!(failovers < 10, "{failovers} failover timeouts");
+        }
+    };
+    for_each_seed(0..2, |seed| {
+        with_cluster(seed, 3, Link::RELIABLE, |config| config.groups_per_node = 1, drain_and_resume)
+    });
+}
+
 /// The seed selects the target, the source or the leader, and the kind of crash.
 fn move_with_crash(seed: u64, point: u64) -> bool {
     let move_replica = |cluster: &Rc<Cluster>| {
