@@ -56,6 +56,11 @@ impl Groups {
         self.replicas().iter().filter(|replica| replica.monitor.is_damaged()).count()
     }
 
+    /// Whether a replica lacks the space to vote, by the disk's state at this moment.
+    pub fn is_full(&self) -> bool {
+        self.own_node().is_some_and(|own| self.replicas().iter().any(|it| it.monitor.full_nodes().contains(&own)))
+    }
+
     /// Whether a replica stores entries, but has yet to find out if its tables are intact.
     pub fn is_opening(&self) -> bool {
         self.replicas().iter().any(|replica| replica.monitor.is_opening() && replica.raft.quarantine_cause().is_none())

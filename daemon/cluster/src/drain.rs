@@ -48,19 +48,22 @@ fn plan_drain(
     };
     let next: Members = members.iter().map(after).collect();
     let voters: Vec<&Member> = next.iter().filter(|member| member.is_voter).collect();
-    if target.is_voter && voters.len() < 3 {
-        return Err(format!("writes would stop without node {number}: there are fewer than three voters"));
-    }
-    let missing: Vec<&&Member> = voters.iter().filter(|voter| !stays(voter)).collect();
-    if target.is_voter && 2 * missing.len() >= voters.len() {
-        let cause = |other: &&Member| {
-            let what = if is_drained(other) { "is drained" } else { describe_missing(other) };
-            format!("node {} {what}", other.node)
-        };
-        let causes: Vec<String> = missing.into_iter().filter(|voter| voter.id != target.id).map(cause).collect();
-        return Err(format!("writes would stop without node {number}: {}", causes.join("; ")));
-    }
-    Ok(next)
+    let is_missing = |other: &&Member| other.id != target.id && !stays(other);
+    let cause = |other: &Member| {
+        let what = if is_drained(other) { "is drained" } else { describe_missing(other) };
+        format!("node {} {what}", other.node)
+    };
+    let causes: Vec<String> = if !target.is_voter {
+        return Ok(next);
+    } else if voters.len() < 3 {
+        let too_few = "there are fewer than three voters".to_owned();
+        [too_few].into_iter().chain(next.iter().filter(is_missing).map(cause)).collect()
+    } else if 2 * voters.iter().filter(|voter| !stays(voter)).count() >= voters.len() {
+        voters.into_iter().filter(is_missing).map(cause).collect()
+    } else {
+        return Ok(next);
+    };
+    Err(format!("writes would stop without node {number}: {}", causes.join("; ")))
 }
 
 /// One of the `broken` links, if they leave none of the `working` voters that reaches a quorum of all `voters`.
@@ -225,6 +228,7 @@ mod tests {
             ("v", &[][..], "fewer than three"),
             ("vf", &[], "fewer than three"),
             ("vv", &[], "fewer than three"),
+            ("vvf", &[2], "fewer than three voters; node 2 is unresponsive"),
             ("vVv", &[], ": node 1 is drained"),
             ("vvv", &[2], ": node 2 is unresponsive"),
             ("vvvf", &[2, 3], ": node 2 is unresponsive"),

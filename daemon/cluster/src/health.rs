@@ -58,6 +58,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["opening"] = node.groups.is_opening().into();
     message["damaged_root"] = node.root.monitor.is_damaged().into();
     message["damaged_groups"] = node.groups.damaged_groups().iter().map(|group| group.0).collect();
+    message["full"] = node.groups.is_full().into();
     message["refuses_for"] = node.groups.refuses_writes_for().map(|full| full.0).into();
     message["certificate_expired"] = node.peers.access.get().has_expired_certificate().into();
     message["disk_fault"] = node.groups.disk_fault().into();
@@ -162,6 +163,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| {
         peer.damaged_groups = damaged.into_iter().map(GroupId).collect();
         (peer.is_opening, peer.has_damaged_root) = (message["opening"] == true, message["damaged_root"] == true);
+        peer.is_full = message["full"] == true;
     });
     peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
     peers.update_peer(from, |peer| peer.refuses_writes_for = message["refuses_for"].as_u64());

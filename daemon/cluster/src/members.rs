@@ -27,6 +27,7 @@ const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub const IS_BEHIND: &str = "is unresponsive or lagging";
 const IS_OPENING: &str = "is still opening its tables";
 const IS_DAMAGED: &str = "has a damaged table";
+const IS_FULL: &str = "has a full disk";
 
 /// The last entry that a replica has acknowledged to the leader.
 pub fn match_index(status: &RaftStatus, id: ReplicaId) -> Option<LogIndex> {
@@ -104,20 +105,20 @@ pub fn await_caught_up(node: &Node) -> Result<(RaftStatus, Vec<ReplicaId>), Refu
 
 /// Like [`await_caught_up`], before `leaving` is stopped. Heartbeats pass a hanging disk, and a link that
 /// drops large packets. So each replica must store a new entry, and each other node pass a new health check.
-/// Nor does a node count that may be about to discard its replica, unless it votes and `leaving` is no better.
+/// Nor does a node with [`storage_trouble`] count, unless it votes and `leaving` is no better.
 pub fn await_working(node: &Node, leaving: Option<NodeId>) -> Result<(RaftStatus, Vec<ReplicaId>), Refusal> {
     let deadline = Instant::now() + OPEN_TIMEOUT;
     loop {
         let (status, mut working) = find_working(node, leaving)?;
         let others = status.members.iter().filter(|it| Some(it.node) != leaving && working.contains(&it.id));
-        let doubtful = Vec::from_iter(others.filter_map(|it| Some((it, table_trouble(node, &status, it)?))));
+        let doubtful = Vec::from_iter(others.filter_map(|it| Some((it, storage_trouble(node, &status, it)?))));
         if doubtful.iter().any(|(_, why)| *why == IS_OPENING) && Instant::now() < deadline {
             std::thread::sleep(OPEN_POLL_INTERVAL);
             continue;
         }
         let leaver = status.members.iter().find(|it| Some(it.node) == leaving && working.contains(&it.id));
         let is_no_worse = |why| match leaver {
-            Some(leaver) => why == IS_DAMAGED && table_trouble(node, &status, leaver) == Some(IS_DAMAGED),
+            Some(leaver) => why != IS_OPENING && storage_trouble(node, &status, leaver) == Some(why),
             None => leaving.is_some(),
         };
         working.retain(|id| doubtful.iter().all(|(it, why)| it.id != *id || it.is_voter && is_no_worse(*why)));
@@ -125,16 +126,28 @@ pub fn await_working(node: &Node, leaving: Option<NodeId>) -> Result<(RaftStatus
     }
 }
 
-fn table_trouble(node: &Node, status: &RaftStatus, member: &Member) -> Option<&'static str> {
+/// Why a node that stores entries may be about to lose its vote, as of its last health check.
+pub fn storage_trouble(node: &Node, status: &RaftStatus, member: &Member) -> Option<&'static str> {
     let peer = node.peers.peer(&NodeInfo::from_member(member)?.key);
     let is_damaged = peer.has_damaged_root || node.root.monitor.damaged(status).contains(&member.id);
-    let is_opening = if member.id == status.id { node.groups.is_opening() } else { peer.is_opening };
-    is_damaged.then_some(IS_DAMAGED).or(is_opening.then_some(IS_OPENING)).filter(|_| peer.unreachable.is_none())
+    let is_own = member.id == status.id;
+    let is_opening = if is_own { node.groups.is_opening() } else { peer.is_opening };
+    // The health checks of older releases do not say so.
+    let was_reported_full = node.root.monitor.full_nodes().contains(&member.node);
+    let is_full = was_reported_full || if is_own { node.groups.is_full() } else { peer.is_full };
+    let troubles = [(is_damaged, IS_DAMAGED), (is_full, IS_FULL), (is_opening, IS_OPENING)];
+    troubles.into_iter().find_map(|(holds, why)| holds.then_some(why)).filter(|_| peer.unreachable.is_none())
+}
+
+/// The nodes whose [`storage_trouble`] is a full disk.
+pub fn full_nodes(node: &Node) -> Vec<NodeId> {
+    let status = node.root_group.status();
+    status.members.iter().filter(|it| storage_trouble(node, &status, it) == Some(IS_FULL)).map(|it| it.node).collect()
 }
 
 /// Why [`await_working`] has left out a member.
 pub fn describe_missing(node: &Node, member: &Member) -> &'static str {
-    table_trouble(node, &node.root_group.status(), member).unwrap_or(IS_BEHIND)
+    storage_trouble(node, &node.root_group.status(), member).unwrap_or(IS_BEHIND)
 }
 
 fn find_working(node: &Node, leaving: Option<NodeId>) -> Result<(RaftStatus, Vec<ReplicaId>), Refusal> {

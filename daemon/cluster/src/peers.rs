@@ -79,6 +79,8 @@ pub struct PeerState {
     /// It stores entries, but does not know yet whether its tables are intact.
     pub(crate) is_opening: bool,
     pub(crate) has_damaged_root: bool,
+    /// One of its replicas lacks the space to vote.
+    pub(crate) is_full: bool,
     /// Why the last health check failed.
     pub unreachable: Option<String>,
     /// One of this process's health checks of it has ended.

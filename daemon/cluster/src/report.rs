@@ -9,7 +9,7 @@ use corering_groups::{Findings, RootHealth, UNRESPONSIVE_AFTER, Unready};
 
 use crate::groups::status::{add_groups, describe_drains};
 use crate::health::{damaged_replicas, unequal_peer_settings, unreported_faults};
-use crate::members::{describe_quorum, leader, match_index, redis_node_id};
+use crate::members::{describe_quorum, full_nodes, leader, match_index, redis_node_id};
 use crate::monitor::{self, ProblemKind};
 use crate::node::Node;
 use crate::node_info::NodeInfo;
@@ -120,10 +120,11 @@ fn warnings(node: &Node, health: &RootHealth) -> Vec<String> {
     }
     let in_data_groups = damaged_replicas(node).into_iter().map(|(number, _)| number);
     let damaged = Vec::from_iter(health.damaged.iter().map(|member| member.node).chain(in_data_groups));
-    for drained in node.root.monitor.stopping().iter().filter(|drained| damaged.iter().any(|it| it != *drained)) {
-        all.push(format!(
-            "a repair waits if its quorum needs the drained node {drained}: restart or `resume` that node"
-        ));
+    for drained in node.root.monitor.stopping() {
+        let waiting = [("a repair waits", &damaged), ("a full node keeps its vote", &full_nodes(node))];
+        for (what, _) in waiting.iter().filter(|(_, nodes)| nodes.iter().any(|it| *it != drained)) {
+            all.push(format!("{what} if its quorum needs the drained node {drained}: restart or `resume` that node"));
+        }
     }
     all.extend(unequal_peer_settings(node));
     // With several groups, the broken links of all nodes are listed with those.
@@ -180,8 +181,8 @@ fn advice(status: &RaftStatus, transfers: usize, health: &RootHealth) -> String 
             "one voter; learners are promoted once two of them have received their snapshot".to_owned()
         }
         (1, 1) => "one node: invite two more to tolerate the failure of any node".to_owned(),
-        (1, _) => "one voter: writes stop if it fails; with three nodes, any one can fail".to_owned(),
-        (2, _) => "two voters: writes stop if either fails; with three nodes, any one can fail".to_owned(),
+        (1, _) => "one voter: writes stop if it fails; with three voters, any one can fail".to_owned(),
+        (2, _) => "two voters: writes stop if either fails; with three voters, any one can fail".to_owned(),
         (voters, _) if unresponsive > 0 => match spare {
             0 if unresponsive == 1 => "a voter is unresponsive: writes stop if another one fails".to_owned(),
             0 => format!("{unresponsive} of {voters} voters are unresponsive: writes stop if another one fails"),

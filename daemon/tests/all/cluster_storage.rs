@@ -205,20 +205,66 @@ fn the_status_fails_while_full_disks_refuse_writes() {
     assert!(!set(&cluster, 1, 100).is_error() && has_value(&cluster, 0, 100));
 }
 
-#[test]
-fn writes_go_on_beside_the_full_disk_of_the_leader() {
-    const LEN: usize = 200_000;
-    let shape = DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
-    let Some(disk) = SmallDisk::create("writes_go_on_beside_the_full_disk_of_the_leader", &shape) else { return };
-    let mut cluster = Cluster::bootstrap_after(&[], |cluster| {
+/// Takes all space but `left` bytes, as another program might. Returns the file.
+fn fill_except(disk: &SmallDisk, left: u64) -> PathBuf {
+    let (path, space) = (disk.path().join("other"), rustix::fs::statvfs(disk.path()).unwrap());
+    let (file, len) = (std::fs::File::create(&path).unwrap(), space.f_bavail * space.f_frsize - left);
+    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, len).unwrap();
+    path
+}
+
+/// Only node 0 is on the small disk.
+fn with_one_small_disk(disk: &SmallDisk, flags: &'static [&'static str]) -> Cluster {
+    Cluster::bootstrap_after(flags, |cluster| {
         cluster.stop(0);
         std::fs::remove_dir_all(cluster.dir(0)).unwrap();
         std::fs::create_dir(disk.path().join("data")).unwrap();
         std::os::unix::fs::symlink(disk.path().join("data"), cluster.dir(0)).unwrap();
         cluster.start(0, &[]);
-    });
-    let (other_program, space) = (disk.path().join("other"), rustix::fs::statvfs(disk.path()).unwrap());
-    std::fs::write(&other_program, value(0, (space.f_bavail * space.f_frsize) as usize - (8 << 20))).unwrap();
+    })
+}
+
+#[test]
+fn no_command_counts_on_a_full_disk() {
+    for is_grown in [false, true] {
+        let shape = DiskSpec { tmpfs_mib: 150, ext4_mib: 128, mkfs: &[] };
+        let Some(disk) = SmallDisk::create("no_command_counts_on_a_full_disk", &shape) else { return };
+        let cluster = with_one_small_disk(&disk, &["--groups-per-node", "0"]);
+        if is_grown {
+            cluster.run(&["cluster", "grow"]).unwrap();
+        }
+        // A busy machine may give another reason at first.
+        let await_refusal = |command: &str, cause: &str| {
+            until(cause, || cluster.run(&["cluster", command, "2"]).unwrap_err().contains(cause));
+        };
+        let accepts = |words: &[&str]| Client::connect(cluster.port(1)).try_call(words).is_ok_and(|it| !it.is_error());
+        let are_writes_accepted = || accepts(&["SET", "key", "new"]) && accepts(&["ACL", "SETUSER", "user"]);
+
+        // The leader has no report of the disk yet.
+        cluster.move_leader_to(1);
+        let filler = fill_except(&disk, 1 << 20);
+        await_refusal("drain", "node 0 has a full disk");
+        until("writes go on", are_writes_accepted);
+        std::fs::remove_file(filler).unwrap();
+
+        // The full node keeps its vote, because the drained one may stop at any time.
+        until("node 2 may be stopped", || cluster.run(&["cluster", "drain", "2"]).is_ok());
+        fill_except(&disk, 1 << 20);
+        await_status(&cluster, "a full node keeps its vote if its quorum needs the drained node 2");
+        await_refusal("remove", if is_grown { "no node can take the replicas" } else { "node 0 has a full disk" });
+        await_refusal("drain", "node 0 has a full disk");
+        cluster.admin("resume", 2);
+        until("writes resume", are_writes_accepted);
+    }
+}
+
+#[test]
+fn writes_go_on_beside_the_full_disk_of_the_leader() {
+    const LEN: usize = 200_000;
+    let shape = DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
+    let Some(disk) = SmallDisk::create("writes_go_on_beside_the_full_disk_of_the_leader", &shape) else { return };
+    let mut cluster = with_one_small_disk(&disk, &[]);
+    let other_program = fill_except(&disk, 8 << 20);
     (0..60).for_each(|n| until("the write is accepted", || !set(&cluster, n, LEN).is_error()));
     ["two voters", "the disk of node 0 is full"].iter().for_each(|text| await_status(&cluster, text));
     assert!(cluster.nodes.iter_mut().flatten().all(Server::is_running), "{}", cluster.logs());

@@ -196,9 +196,12 @@ fn check_quorums(node: &Node, leaving: NodeId, working: &[ReplicaId]) -> Result<
         let ready = Vec::from_iter(voters.iter().copied().filter(is_ready));
         2 * ready.len() <= voters.len() || link_against_quorum(&ready, voters.len(), &broken).is_some()
     });
-    let Some((group, _)) = weak else { return Ok(()) };
+    let Some((group, weak)) = weak else { return Ok(()) };
     let cause = damaged.iter().find(|(other, of)| *other != leaving && of == group);
     let cause = cause.map(|(other, _)| format!(": node {other} has a damaged table, which must be repaired first"));
+    let is_missing = |it: &&Member| it.node != leaving && weak.members.contains(it.node) && !working.contains(&it.id);
+    let describe = |it: &Member| format!(": node {} {}", it.node, members::describe_missing(node, it));
+    let cause = cause.or_else(|| members.iter().find(is_missing).map(describe));
     Err(format!("group {group} would stop without node {leaving}{}", cause.unwrap_or_default()))
 }
 

@@ -1,7 +1,7 @@
 //! Moves the root group's votes off dead nodes, and out of a zone that has a quorum of them.
 //!
 //! Guards: a voter is replaced by a learner that has caught up, and only if a quorum of the new
-//! voters has too.
+//! voters has too. That learner has just reported free space and intact tables.
 
 use std::sync::Arc;
 
@@ -9,13 +9,20 @@ use corering_engine::raft::{Member, Members, RaftGroup as _};
 use corering_groups::placement::Move;
 
 use crate::node::Node;
-use crate::{leadership_transfer, members};
+use crate::{health, leadership_transfer, members};
 
 /// The replacement that is due, at the root group's leader of a cluster that has grown.
 pub fn next_step(node: &Node) -> Option<Move> {
     node.root.leader().filter(|_| node.groups.is_grown())?;
-    let voters = node.root_group.status().members.iter().filter(|it| it.is_voter).map(|it| it.node).collect();
-    node.groups.layout(&node.groups.view()).next_root_voter(voters)
+    let status = node.root_group.status();
+    let mut layout = node.groups.layout(&node.groups.view());
+    for learner in status.members.iter().filter(|it| !it.is_voter) {
+        let is_voter = status.members.iter().any(|it| it.is_voter && it.node == learner.node);
+        if !is_voter && members::storage_trouble(node, &status, learner).is_some() {
+            layout.nodes.remove(&learner.node);
+        }
+    }
+    layout.next_root_voter(status.members.iter().filter(|it| it.is_voter).map(|it| it.node).collect())
 }
 
 /// Starts the next replacement. After `None`, a later call tries again.
@@ -29,6 +36,10 @@ pub fn improve(node: &Arc<Node>) -> Option<()> {
     let next: Members = status.members.iter().map(after).collect();
     let voters = || next.iter().filter(|member| member.is_voter);
     if 2 * voters().filter(|voter| caught_up.contains(&voter.id)).count() <= voters().count() {
+        return None;
+    }
+    let failed = health::check_nodes(node, |number| number == Some(new.node));
+    if !failed.is_empty() || members::storage_trouble(node, &status, new).is_some() {
         return None;
     }
     if old.id == status.id {
