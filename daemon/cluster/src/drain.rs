@@ -2,7 +2,8 @@
 //! a voter.
 //!
 //! Guards: the remaining voters are a quorum, and each has stored an entry since the command arrived. A
-//! drained node counts as stopped.
+//! drained node counts as stopped. The checks are repeated once the flag is set, because until then the
+//! leader may demote a voter in reliance on the drained one.
 //!
 //! A voter is replaced, never just dropped. Without a spare the other two are needed either way,
 //! and a node that kept its vote can restore the quorum if one of them is lost meanwhile.
@@ -12,7 +13,7 @@
 
 use std::sync::Arc;
 
-use corering_engine::raft::{FeatureLevel, Member, Members, RaftGroup as _, ReplicaId};
+use corering_engine::raft::{FeatureLevel, Member, Members, RaftGroup as _, RaftStatus, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
 
 use super::node::Node;
@@ -81,9 +82,15 @@ pub(crate) fn link_against_quorum(
     if working.clone().any(has_quorum) { None } else { working.clone().flat_map(links_of).find(is_broken) }
 }
 
-/// Drains the named node. If that is the leader, it transfers leadership, and the operator's tool
-/// repeats the command at the new leader.
-pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
+/// A drain that the remaining nodes can bear.
+struct CheckedDrain {
+    status: RaftStatus,
+    next: Members,
+    /// The target responds, but stores no entries.
+    is_behind: bool,
+}
+
+fn check_drain(node: &Node, name: &str) -> Result<CheckedDrain, Refusal> {
     let leaving = members::find(&node.root_group.status(), name).map_err(Refusal::Refused)?.node;
     let (status, mut caught_up) = members::await_working(node, Some(leaving))?;
     let target = members::find(&status, name).map_err(Refusal::Refused)?;
@@ -111,6 +118,15 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     if let Some((one, other)) = link_against_quorum(&working, voters().count(), &failing).filter(|_| target.is_voter) {
         return Err(Refusal::Wait(format!("nodes {one} and {other} have yet to reach each other")));
     }
+    Ok(CheckedDrain { status, next, is_behind })
+}
+
+/// Drains the named node. If that is the leader, it transfers leadership, and the operator's tool
+/// repeats the command at the new leader.
+pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
+    let CheckedDrain { status, next, is_behind } = check_drain(node, name)?;
+    let target = members::find(&status, name).map_err(Refusal::Refused)?;
+    let number = target.node;
     if target.id == status.id {
         let successor = leadership_transfer::best_successor(node, &status).filter(|successor| !is_drained(successor));
         let successor = successor
@@ -124,6 +140,14 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     members::await_committed(&node.root_group).map_err(Refusal::Wait)?;
     if !is_behind && !members::await_caught_up(node)?.1.contains(&target.id) {
         return Err(Refusal::Wait(format!("node {number} has not acknowledged that it is drained")));
+    }
+    if !is_drained(target)
+        && let Err(refusal) = check_drain(node, name)
+    {
+        if matches!(refusal, Refusal::Refused(_)) {
+            resume(node, name)?;
+        }
+        return Err(refusal);
     }
     let promoted = next.iter().zip(&status.members).find(|(after, before)| after.is_voter && !before.is_voter);
     let vote = match promoted {

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::access::Protection;
 use super::catalog::relay;
+use super::groups::commands::publish_drains;
 use super::listener::{NOT_A_MEMBER, set_timeouts};
 use super::members;
 use super::node::Node;
@@ -42,6 +43,8 @@ pub(super) fn fill_packet(mut message: Value, socket: &TcpStream) -> Value {
 }
 
 fn health_message(node: &Node, to: &Fingerprint) -> Value {
+    // After a check, neither end starts a demotion that relies on a drained node. `drain` depends on that.
+    publish_drains(node);
     let mut message = node.peers.greeting(to);
     message["want"] = "health".into();
     message["removals"] = node.peers.removals().to_json();

@@ -139,10 +139,11 @@ pub fn storage_trouble(node: &Node, status: &RaftStatus, member: &Member) -> Opt
     troubles.into_iter().find_map(|(holds, why)| holds.then_some(why)).filter(|_| peer.unreachable.is_none())
 }
 
-/// The nodes whose [`storage_trouble`] is a full disk.
-pub fn full_nodes(node: &Node) -> Vec<NodeId> {
+/// The voters whose [`storage_trouble`] is a full disk.
+pub fn full_voters(node: &Node) -> Vec<NodeId> {
     let status = node.root_group.status();
-    status.members.iter().filter(|it| storage_trouble(node, &status, it) == Some(IS_FULL)).map(|it| it.node).collect()
+    let voters = status.members.iter().filter(|member| member.is_voter);
+    voters.filter(|it| storage_trouble(node, &status, it) == Some(IS_FULL)).map(|it| it.node).collect()
 }
 
 /// Why [`await_working`] has left out a member.

@@ -127,7 +127,7 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
             monitor.log_groups();
             health::publish_results(&monitor.node);
             leadership_transfer::leave_broken_link(&monitor.node, &status);
-            groups::commands::publish_drains(&monitor.node, &status.members);
+            groups::commands::publish_drains(&monitor.node);
             groups::root_voters::improve(&monitor.node);
             thread::sleep(TICK);
         }

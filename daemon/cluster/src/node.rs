@@ -98,6 +98,8 @@ pub struct Node {
     /// Held while an operator command is validated and executed, so that no two rely on the same
     /// spare node.
     pub operator_lock: Mutex<()>,
+    /// Held while the replicas are told of drained nodes, so that no older list replaces a newer one.
+    pub(crate) drains_lock: Mutex<()>,
     /// The local addresses of the relay's connections to the leader.
     pub relayed: Mutex<HashSet<String>>,
     pub link_handler: std::sync::OnceLock<super::forwarding::LinkHandler>,
@@ -231,6 +233,7 @@ impl Node {
             failover,
             chaos,
             operator_lock: Mutex::default(),
+            drains_lock: Mutex::default(),
             relayed: Mutex::default(),
             link_handler: Default::default(),
             control: own_control,

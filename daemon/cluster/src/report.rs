@@ -9,7 +9,7 @@ use corering_groups::{Findings, RootHealth, UNRESPONSIVE_AFTER, Unready};
 
 use crate::groups::status::{add_groups, describe_drains};
 use crate::health::{damaged_replicas, unequal_peer_settings, unreported_faults};
-use crate::members::{describe_quorum, full_nodes, leader, match_index, redis_node_id};
+use crate::members::{describe_quorum, full_voters, leader, match_index, redis_node_id};
 use crate::monitor::{self, ProblemKind};
 use crate::node::Node;
 use crate::node_info::NodeInfo;
@@ -121,7 +121,7 @@ fn warnings(node: &Node, health: &RootHealth) -> Vec<String> {
     let in_data_groups = damaged_replicas(node).into_iter().map(|(number, _)| number);
     let damaged = Vec::from_iter(health.damaged.iter().map(|member| member.node).chain(in_data_groups));
     for drained in node.root.monitor.stopping() {
-        let waiting = [("a repair waits", &damaged), ("a full node keeps its vote", &full_nodes(node))];
+        let waiting = [("a repair waits", &damaged), ("a full node keeps its vote", &full_voters(node))];
         for (what, _) in waiting.iter().filter(|(_, nodes)| nodes.iter().any(|it| *it != drained)) {
             all.push(format!("{what} if its quorum needs the drained node {drained}: restart or `resume` that node"));
         }

@@ -13,7 +13,7 @@ use corering_resp::Value;
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::frozen::Frozen;
 use crate::common::{Client, Server, SetOnDrop, corering, flip_bit, until};
-use crate::group_operations::{await_status, metric};
+use crate::group_operations::{await_status, metric, status};
 
 /// Returns `len` incompressible bytes.
 fn value(n: usize, len: usize) -> Vec<u8> {
@@ -255,6 +255,28 @@ fn no_command_counts_on_a_full_disk() {
         await_refusal("drain", "node 0 has a full disk");
         cluster.admin("resume", 2);
         until("writes resume", are_writes_accepted);
+    }
+}
+
+#[test]
+fn a_voter_whose_disk_fills_during_a_drain_is_not_demoted() {
+    let shape = DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
+    let Some(disk) = SmallDisk::create("a_voter_whose_disk_fills_during_a_drain_is_not_demoted", &shape) else {
+        return;
+    };
+    let cluster = with_one_small_disk(&disk, &[]);
+    cluster.move_leader_to(1);
+    // The leader decides every 100 ms, so the rounds start at different phases.
+    for round in 0..20 {
+        std::thread::sleep(Duration::from_millis(5 * round));
+        until("node 2 may be stopped", || cluster.run(&["cluster", "drain", "2"]).is_ok());
+        let filler = fill_except(&disk, 1 << 20);
+        await_status(&cluster, "a full node keeps its vote");
+        std::thread::sleep(Duration::from_millis(200));
+        assert_eq!(cluster.roles()[0], "votes", "round {round}\n{}", cluster.logs());
+        std::fs::remove_file(filler).unwrap();
+        until("the space is noticed", || !status(&cluster).contains("a full node keeps its vote"));
+        cluster.admin("resume", 2);
     }
 }
 

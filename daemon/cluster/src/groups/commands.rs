@@ -231,8 +231,10 @@ pub(super) fn has_replicas_to_move(groups: &Groups, view: &View, drained: NodeId
 
 /// Tells this node's replicas which nodes may be stopped. One that has replicas to move may not, and
 /// the move may need a repair first.
-pub(crate) fn publish_drains(node: &Node, members: &[Member]) {
+pub(crate) fn publish_drains(node: &Node) {
+    let _guard = node.drains_lock.lock();
     let groups = &node.groups;
+    let members = groups.members();
     let drained = members.iter().filter(|member| is_drained(member)).map(|member| member.node);
     let stopping = Vec::from_iter(drained.filter(|it| !has_replicas_to_move(groups, &groups.view(), *it)));
     groups.data_replicas().iter().chain([&node.root]).for_each(|replica| replica.monitor.note_stopping(&stopping));
