@@ -281,6 +281,30 @@ fn a_voter_whose_disk_fills_during_a_drain_is_not_demoted() {
 }
 
 #[test]
+fn a_full_voter_is_not_demoted_beside_one_that_has_just_died() {
+    for is_drained in [false, true] {
+        let shape = DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
+        let Some(disk) = SmallDisk::create("a_full_voter_is_not_demoted_beside_one_that_has_just_died", &shape) else {
+            return;
+        };
+        let mut cluster = with_one_small_disk(&disk, &[]);
+        cluster.move_leader_to(1);
+        if is_drained {
+            until("node 2 may be stopped", || cluster.run(&["cluster", "drain", "2"]).is_ok());
+        }
+        cluster.nodes[2] = None;
+        let filler = fill_except(&disk, 1 << 20);
+        if is_drained {
+            cluster.admin("resume", 2);
+        }
+        await_status(&cluster, "the disk of node 0 is full");
+        std::thread::sleep(Duration::from_millis(500));
+        std::fs::remove_file(filler).unwrap();
+        until("writes go on", || !set(&cluster, 0, 100).is_error());
+    }
+}
+
+#[test]
 fn writes_go_on_beside_the_full_disk_of_the_leader() {
     const LEN: usize = 200_000;
     let shape = DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };

@@ -68,11 +68,21 @@ pub fn next_step(status: &RaftStatus, damaged: &[ReplicaId], recent: LogIndex) -
     can_spare_one.then(|| demote(status, voter))
 }
 
-/// Whether the voters in `next` will have a quorum. Until damage has been known for a while, a node
-/// that was stopped before that still looks as if it were up.
+/// Whether the voters in `next` will have a quorum without those that an operator may stop. Right after
+/// damage is found, an operator may still act on a status from before.
 pub(super) fn can_rely_on(next: &Members, stopping: &[NodeId], damage_known_for: Duration) -> bool {
-    let voters = || next.iter().filter(|member| member.is_voter);
-    damage_known_for > SILENT_MAX && 2 * voters().filter(|it| stopping.contains(&it.node)).count() < voters().count()
+    damage_known_for > SILENT_MAX && is_quorum(next, |voter| !stopping.contains(&voter.node))
+}
+
+/// Whether a quorum of the voters in `next`, none of which is stopping, has responded within `period`.
+pub(super) fn has_responded(status: &RaftStatus, next: &Members, stopping: &[NodeId], period: Duration) -> bool {
+    let is_heard = |id| id == status.id || status.since_last_contact.iter().any(|it| it.0 == id && it.1 < period);
+    is_quorum(next, |voter| is_heard(voter.id) && !stopping.contains(&voter.node))
+}
+
+fn is_quorum(members: &Members, counts: impl Fn(&Member) -> bool) -> bool {
+    let voters = || members.iter().filter(|member| member.is_voter);
+    2 * voters().filter(|voter| counts(voter)).count() > voters().count()
 }
 
 pub fn demote(status: &RaftStatus, voter: ReplicaId) -> RepairStep {
@@ -97,10 +107,10 @@ mod tests {
     }
 
     /// Replica 1 is the leader.
-    fn step(voters: &[u64], up: &[u64], damaged: &[u64]) -> Option<RepairStep> {
+    fn status(voters: &[u64], up: &[u64]) -> RaftStatus {
         let (id, last) = (ReplicaId(1), LogIndex(9));
         let silent = |id| if up.contains(&id) { Duration::ZERO } else { SILENT_MAX };
-        let status = RaftStatus {
+        RaftStatus {
             id,
             term: Term(1),
             leader: Some(id),
@@ -110,8 +120,22 @@ mod tests {
             commit_index: last,
             match_indexes: [2, 3].map(|id| (ReplicaId(id), last)).into(),
             since_last_contact: [2, 3].map(|id| (ReplicaId(id), silent(id))).into(),
-        };
-        next_step(&status, &damaged.iter().copied().map(ReplicaId).collect::<Vec<_>>(), last)
+        }
+    }
+
+    fn step(voters: &[u64], up: &[u64], damaged: &[u64]) -> Option<RepairStep> {
+        let status = status(voters, up);
+        next_step(&status, &damaged.iter().copied().map(ReplicaId).collect::<Vec<_>>(), status.commit_index)
+    }
+
+    #[test]
+    fn only_responses_of_the_remaining_voters_within_the_period_confirm_a_demotion() {
+        let confirms =
+            |up, stopping, period| has_responded(&status(&[1, 2, 3], up), &members(&[1, 2]), stopping, period);
+        assert!(confirms(&[2], &[], SILENT_MAX));
+        assert!(!confirms(&[3], &[], SILENT_MAX));
+        assert!(!confirms(&[2, 3], &[], Duration::ZERO));
+        assert!(!confirms(&[2, 3], &[NodeId(2)], SILENT_MAX));
     }
 
     #[test]

@@ -1,14 +1,16 @@
 //! The leader's periodic work on health reports: it sets the write quota, frees its own disk, and
 //! starts repairs.
 //!
-//! Guards: the quota is set before the first write of a term.
+//! Guards: the quota is set before the first write of a term. A voter is demoted only after a quorum
+//! of the remaining ones has responded, because a node that has just died still looks as if it were up.
 //! Leaves to `space.rs`, `full_disk.rs` and `repair.rs`: the decisions.
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corering_base::ids::ShardId;
-use corering_raft::{LogIndex, RaftStatus, ReplicaId};
+use corering_raft::{LogIndex, Members, RaftStatus, ReplicaId};
 
 use super::full_disk::Disks;
 use super::leader::LeaderContext;
@@ -38,6 +40,8 @@ pub(super) struct Supervisor {
     has_started_transfer: bool,
     /// For how many ticks a voter has been known to be damaged.
     damaged_ticks: u32,
+    /// Since when a demotion has been due at every tick.
+    demotion_due_ns: Option<u64>,
 }
 
 impl Supervisor {
@@ -58,6 +62,7 @@ impl Supervisor {
             rebuild: None,
             has_started_transfer: false,
             damaged_ticks: 0,
+            demotion_due_ns: None,
         };
         supervisor.limit_writes(&status);
         supervisor
@@ -130,6 +135,17 @@ impl Supervisor {
         }
     }
 
+    /// Whether the voters in `next` have shown since `due_ns` that they are up. If not, it asks them.
+    fn is_confirmed(&self, next: &Members, due_ns: u64) -> bool {
+        let (group, waited) = (&self.context.group, Duration::from_nanos(self.monitor.now_ns() - due_ns));
+        let is_confirmed = repair::has_responded(&group.status(), next, &self.monitor.stopping(), waited);
+        if !is_confirmed {
+            // This sends a heartbeat immediately.
+            drop(group.read_index(self.context.term));
+        }
+        is_confirmed
+    }
+
     fn repair(&mut self, status: &RaftStatus, is_slow_tick: bool) {
         let group = &self.context.group;
         let damaged = self.monitor.damaged(status);
@@ -154,6 +170,14 @@ impl Supervisor {
                 (disks.next_step(self.voters_wanted, self.recent, &self.monitor.stopping()), Cause::FullDisk)
             }
             step => (step, Cause::Damage),
+        };
+        let due_ns = self.demotion_due_ns.take().unwrap_or_else(|| self.monitor.now_ns());
+        let step = match step {
+            Some(RepairStep::Demote(next)) if !self.is_confirmed(&next, due_ns) => {
+                self.demotion_due_ns = Some(due_ns);
+                None
+            }
+            step => step,
         };
         let waiting = self.rebuild.take();
         // A step that Raft rejects is retried at the next tick.
