@@ -282,7 +282,7 @@ fn stays_in_force(
                 && view.split_refusal(ordered).is_none()
                 && (members.voters.iter().all(is_up) || layout.next_repair().is_none())
         }
-        Order::Lead { to, .. } => *leader != Some(to) && is_recent && is_up(&to),
+        Order::Lead { to, .. } => *leader != Some(to) && is_recent && is_up(&to) && members.voters.contains(&to),
         Order::Move(Move { from, to, .. }) => {
             let is_open =
                 from.map_or(!members.contains(to), |from| members.contains(from) && !members.voters.contains(&to));
@@ -357,5 +357,7 @@ mod tests {
             let is_up = |node: &NodeId| layout.state(*node) == NodeState::Active;
             assert_eq!(orders.map(|order| stays_in_force(&view, &layout, order, true, is_up)), stay, "{state:?}");
         }
+        view.groups.get_mut(&group).unwrap().members.voters.retain(|voter| *voter != NodeId(1));
+        assert!(!stays_in_force(&view, &layout, orders[2], true, |_| true), "its target has lost its vote");
     }
 }
