@@ -164,6 +164,14 @@ impl Session {
         Ok(())
     }
 
+    /// `DEL` alone reveals nothing of a value. Returns the access that a delete with this condition needs.
+    fn admit_comparison(&self, condition: &Condition, key: &[u8]) -> Result<Access> {
+        if matches!(condition, Condition::Equal(_)) {
+            self.may_use("get", Reads, key).or_else(|_| self.may_use("delex", Both, key))?;
+        }
+        Ok(conditional(condition))
+    }
+
     /// Another group's key is checked there, against that group's share of the limit.
     fn admit_size(&self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
         if self.manages_cache(keyspace) && (self.slots.get().is_none() || self.owns_key(key)) {
@@ -204,7 +212,7 @@ impl Session {
             Action::Put { .. } => ("set", Writes),
             Action::PutIf { condition, .. } => ("set", conditional(condition)),
             Action::Delete => ("del", Writes),
-            Action::DeleteIf { condition } => ("del", conditional(condition)),
+            Action::DeleteIf { condition } => ("del", self.admit_comparison(condition, key)?),
             Action::Incr { .. } => ("incrby", Both),
             Action::Append { .. } => ("append", Writes),
             Action::PutSequential { .. } => ("key.seq", Writes),
@@ -237,7 +245,7 @@ impl Session {
                 let (command, access) = match update {
                     Update::Incr { .. } => ("incrby", Both),
                     Update::Append { .. } => ("append", Writes),
-                    Update::DeleteIf(condition) => ("del", conditional(condition)),
+                    Update::DeleteIf(condition) => ("del", self.admit_comparison(condition, key)?),
                     Update::PutSequential { .. } => ("key.seq", Writes),
                     Update::Expire(_) => ("pexpireat", Writes),
                     _ => return Err(Error::malformed()),

@@ -93,7 +93,7 @@ fn put_if(condition: &Condition) -> &'static str {
 }
 
 fn delete_if(condition: &Condition) -> &'static str {
-    if matches!(condition, Condition::Equal(_)) { "del, %R" } else { "del" }
+    if matches!(condition, Condition::Equal(_)) { "del, %R, get or delex" } else { "del" }
 }
 
 /// Points a call at [`KEY`], and returns the commands that do the same.
@@ -342,6 +342,9 @@ impl Link {
 fn may_run(ours: &mut Client, redis: Option<&mut Client>, rules: &str, command: &str) -> bool {
     if let "%R" | "%W" = command {
         return rules.starts_with("~* ") || rules.starts_with(command);
+    }
+    if let Some((one, other)) = command.split_once(" or ") {
+        return may_run(ours, redis, rules, one) || may_run(ours, None, rules, other);
     }
     if let Some(command) = command.strip_suffix(" on any key") {
         return rules.ends_with("+@all") || may_run(ours, redis, rules, command);
