@@ -240,7 +240,7 @@ pub fn log_write_rejections(shared: &Shared, now: Instant) {
     match shared.stats.refused_writes.check(refused, done, now) {
         None => {}
         // The group's leader logs which node's disk it is.
-        Some(RefusalChange::Started) if shared.grown_cluster().is_some() => {}
+        Some(RefusalChange::Started) if shared.cluster.is_some() => {}
         Some(RefusalChange::Started) => {
             let free = Process::disk(&settings.dir).map_or_else(String::new, |disk| {
                 format!(" ({} MB of {} MB are free)", disk.free >> 20, disk.size >> 20)
