@@ -105,10 +105,6 @@ impl HealthMonitor {
         executor.spawn(TaskClass::Foreground, Box::pin(report));
     }
 
-    pub(super) fn now_ns(&self) -> u64 {
-        self.clock.monotonic_ns()
-    }
-
     pub(super) fn until_tick(&self) -> Duration {
         until_next_period(&*self.clock, TICK)
     }

@@ -74,10 +74,19 @@ pub(super) fn can_rely_on(next: &Members, stopping: &[NodeId], damage_known_for:
     damage_known_for > SILENT_MAX && is_quorum(next, |voter| !stopping.contains(&voter.node))
 }
 
-/// Whether a quorum of the voters in `next`, none of which is stopping, has responded within `period`.
-pub(super) fn has_responded(status: &RaftStatus, next: &Members, stopping: &[NodeId], period: Duration) -> bool {
-    let is_heard = |id| id == status.id || status.since_last_contact.iter().any(|it| it.0 == id && it.1 < period);
-    is_quorum(next, |voter| is_heard(voter.id) && !stopping.contains(&voter.node))
+/// Whether a quorum of the voters in `next`, none of which is stopping, has the log up to `index` on disk.
+pub(super) fn has_stored(status: &RaftStatus, next: &Members, stopping: &[NodeId], index: LogIndex) -> bool {
+    let has_entry = |id| if id == status.id { status.durable_index >= index } else { is_current(status, id, index) };
+    is_quorum(next, |voter| has_entry(voter.id) && !stopping.contains(&voter.node))
+}
+
+/// The status as if these replicas had stored nothing. A faulty disk may take entries for a while.
+pub(super) fn without_progress_of(mut status: RaftStatus, faulty: &[ReplicaId]) -> RaftStatus {
+    status.match_indexes.retain(|(id, _)| !faulty.contains(id));
+    if faulty.contains(&status.id) {
+        status.durable_index = LogIndex(0);
+    }
+    status
 }
 
 fn is_quorum(members: &Members, counts: impl Fn(&Member) -> bool) -> bool {
@@ -129,13 +138,16 @@ mod tests {
     }
 
     #[test]
-    fn only_responses_of_the_remaining_voters_within_the_period_confirm_a_demotion() {
-        let confirms =
-            |up, stopping, period| has_responded(&status(&[1, 2, 3], up), &members(&[1, 2]), stopping, period);
-        assert!(confirms(&[2], &[], SILENT_MAX));
-        assert!(!confirms(&[3], &[], SILENT_MAX));
-        assert!(!confirms(&[2, 3], &[], Duration::ZERO));
-        assert!(!confirms(&[2, 3], &[NodeId(2)], SILENT_MAX));
+    fn only_remaining_voters_that_store_an_entry_on_a_sound_disk_confirm_a_demotion() {
+        let confirms = |up, stopping, faulty, index| {
+            let status = without_progress_of(status(&[1, 2, 3], up), faulty);
+            has_stored(&status, &members(&[1, 2]), stopping, LogIndex(index))
+        };
+        assert!(confirms(&[2], &[], &[ReplicaId(3)], 9));
+        assert!(!confirms(&[3], &[], &[], 9));
+        assert!(!confirms(&[2, 3], &[], &[], 10));
+        assert!(!confirms(&[2, 3], &[NodeId(2)], &[], 9));
+        assert!(!confirms(&[2, 3], &[], &[ReplicaId(1)], 9) && !confirms(&[2, 3], &[], &[ReplicaId(2)], 9));
     }
 
     #[test]

@@ -2,15 +2,15 @@
 //! starts repairs.
 //!
 //! Guards: the quota is set before the first write of a term. A voter is demoted only after a quorum
-//! of the remaining ones has responded, because a node that has just died still looks as if it were up.
+//! of the remaining ones has stored a new entry, because a node that has just died, or whose disk has just
+//! begun to hang, still looks as if it were up. No step relies on a replica whose disk is faulty.
 //! Leaves to `space.rs`, `full_disk.rs` and `repair.rs`: the decisions.
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use corering_base::ids::ShardId;
-use corering_raft::{LogIndex, Members, RaftStatus, ReplicaId};
+use corering_raft::{LogIndex, RaftStatus, ReplicaId};
 
 use super::full_disk::Disks;
 use super::leader::LeaderContext;
@@ -40,8 +40,8 @@ pub(super) struct Supervisor {
     has_started_transfer: bool,
     /// For how many ticks a voter has been known to be damaged.
     damaged_ticks: u32,
-    /// Since when a demotion has been due at every tick.
-    demotion_due_ns: Option<u64>,
+    /// The entry that tests the voters for a demotion that has been due at every tick since.
+    test_entry: Option<LogIndex>,
 }
 
 impl Supervisor {
@@ -62,7 +62,7 @@ impl Supervisor {
             rebuild: None,
             has_started_transfer: false,
             damaged_ticks: 0,
-            demotion_due_ns: None,
+            test_entry: None,
         };
         supervisor.limit_writes(&status);
         supervisor
@@ -86,8 +86,9 @@ impl Supervisor {
             {
                 self.monitor.forget_damage();
             }
-            self.repair(&status, is_slow_tick);
-            self.recent = status.commit_index;
+            let commit_index = status.commit_index;
+            self.repair(&repair::without_progress_of(status, &self.context.group.faulty_disks()), is_slow_tick);
+            self.recent = commit_index;
         }
         self.monitor.allow_rebuild(None);
         self.monitor.note_refusal(None);
@@ -135,17 +136,6 @@ impl Supervisor {
         }
     }
 
-    /// Whether the voters in `next` have shown since `due_ns` that they are up. If not, it asks them.
-    fn is_confirmed(&self, next: &Members, due_ns: u64) -> bool {
-        let (group, waited) = (&self.context.group, Duration::from_nanos(self.monitor.now_ns() - due_ns));
-        let is_confirmed = repair::has_responded(&group.status(), next, &self.monitor.stopping(), waited);
-        if !is_confirmed {
-            // This sends a heartbeat immediately.
-            drop(group.read_index(self.context.term));
-        }
-        is_confirmed
-    }
-
     fn repair(&mut self, status: &RaftStatus, is_slow_tick: bool) {
         let group = &self.context.group;
         let damaged = self.monitor.damaged(status);
@@ -171,10 +161,13 @@ impl Supervisor {
             }
             step => (step, Cause::Damage),
         };
-        let due_ns = self.demotion_due_ns.take().unwrap_or_else(|| self.monitor.now_ns());
+        let test_entry = self.test_entry.take();
+        let is_confirmed =
+            |next| test_entry.is_some_and(|at| repair::has_stored(status, next, &self.monitor.stopping(), at));
         let step = match step {
-            Some(RepairStep::Demote(next)) if !self.is_confirmed(&next, due_ns) => {
-                self.demotion_due_ns = Some(due_ns);
+            Some(RepairStep::Demote(ref next)) if !is_confirmed(next) => {
+                let append = || group.change_members(status, status.members.clone()).ok().map(|id| id.index);
+                self.test_entry = test_entry.or_else(append);
                 None
             }
             step => step,
