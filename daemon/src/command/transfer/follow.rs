@@ -87,6 +87,9 @@ pub fn promote(shared: &Arc<Shared>) -> Result<(), Failure> {
         )));
     }
     replica.join(&mut thread);
+    if replica.status.lock().as_ref().is_some_and(|status| status.state == LinkState::Connecting) {
+        tracing::warn!("replication ends without a link to the source: some or all of its data may be missing");
+    }
     replica.update(|status| status.state = LinkState::Failed);
     let was_incomplete = replica.is_incomplete();
     if was_incomplete {

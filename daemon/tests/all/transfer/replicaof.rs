@@ -203,6 +203,7 @@ fn a_crash_in_any_state_never_serves_a_part_of_a_snapshot() {
     let server = restart(server);
     assert!(server.client().text("INCR k").starts_with("READONLY"));
     server.client().ok("REPLICAOF NO ONE");
+    until("the warning", || server.log_text().contains("replication ends without a link to the source"));
     assert_eq!(restart(server).client().integer("INCR k"), 2);
 }
 
