@@ -52,6 +52,13 @@ impl Groups {
         self.root.disk_probe.fault(self.root.host.clock().monotonic_ns())
     }
 
+    /// Starts a disk probe. Returns a test of whether [`Groups::disk_fault`] has caught up with this call.
+    pub fn probe_disk(&self) -> impl Fn() -> bool {
+        let (probe, clock) = (Arc::clone(&self.root.disk_probe), self.root.host.clock());
+        let request = probe.request();
+        move || probe.has_result(request, clock.monotonic_ns())
+    }
+
     pub fn damaged_replica_count(&self) -> usize {
         self.replicas().iter().filter(|replica| replica.monitor.is_damaged()).count()
     }

@@ -8,8 +8,9 @@
 //! A voter is replaced, never just dropped. Without a spare the other two are needed either way,
 //! and a node that kept its vote can restore the quorum if one of them is lost meanwhile.
 //!
-//! The drained flag is in the member list, so every leader knows it. The node clears it at its next
-//! start (`join::announce_node_info`).
+//! The drained flag is in the member list, so every leader knows it. It names the node's process, and
+//! the leader clears it when it hears from another one. For older releases, a node that has stored the flag
+//! also clears it at its start (`join::announce_node_info`).
 
 use std::sync::Arc;
 
@@ -19,11 +20,29 @@ use corering_engine::runtime::peers::NodeId;
 use super::node::Node;
 use super::node_info::{NodeInfo, is_drained, may_vote};
 use super::protocol::Refusal;
-use super::{leadership_transfer, members};
+use super::tls::Fingerprint;
+use super::{health, leadership_transfer, members};
+
+fn with_info(member: &Member, change: impl FnOnce(NodeInfo) -> NodeInfo) -> Member {
+    let metadata = NodeInfo::from_member(member).map(|info| change(info).to_bytes().into());
+    Member { metadata: metadata.unwrap_or_else(|| member.metadata.clone()), ..member.clone() }
+}
 
 fn with_drained(member: &Member, is_drained: bool) -> Member {
-    let info = NodeInfo::from_member(member).map(|info| NodeInfo { is_drained, ..info }.to_bytes().into());
-    Member { metadata: info.unwrap_or_else(|| member.metadata.clone()), ..member.clone() }
+    with_info(member, |info| NodeInfo { is_drained, drained_run: None, ..info })
+}
+
+/// The membership in which `target` is not drained.
+fn resumed(members: &Members, target: ReplicaId) -> Members {
+    members.iter().map(|it| if it.id == target { with_drained(it, false) } else { it.clone() }).collect()
+}
+
+/// The process of another node, by a new health check.
+fn current_run(node: &Node, member: &Member) -> Option<u64> {
+    let key = NodeInfo::from_member(member)?.key;
+    let is_reachable = node.peers.peer(&key).unreachable.is_none()
+        && health::check_nodes(node, |number| number == Some(member.node)).is_empty();
+    node.peers.peer(&key).run.filter(|_| is_reachable)
 }
 
 /// Returns the membership after draining `target`, or why that is unsafe. `caught_up` lists the
@@ -134,9 +153,11 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
         leadership_transfer::run(node, successor.id);
         return Err(Refusal::Wait(format!("node {number} is transferring leadership")));
     }
+    let drained_run = current_run(node, target);
+    let with_run = |it: &Member| with_info(it, |info| NodeInfo { drained_run, ..info });
+    let next: Members = next.iter().map(|it| if it.id == target.id { with_run(it) } else { it.clone() }).collect();
     replace_members(node, &status.members, &next)?;
-    // The node must have the flag to clear it at its next start, and the membership change must be
-    // complete.
+    // The membership change must be complete, and a node of an older release needs the flag to clear it.
     members::await_committed(&node.root_group).map_err(Refusal::Wait)?;
     if !is_behind && !members::await_caught_up(node)?.1.contains(&target.id) {
         return Err(Refusal::Wait(format!("node {number} has not acknowledged that it is drained")));
@@ -157,7 +178,8 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
         }
         None => String::new(),
     };
-    let end = is_behind.then(|| format!(" It is behind, so a restart may not end the drain; `resume {number}` does."));
+    let end = (is_behind && drained_run.is_none())
+        .then(|| format!(" It is behind, so a restart may not end the drain; `resume {number}` does."));
     tracing::info!("node {number} is drained");
     Ok(format!("Node {number} is drained and may be stopped.{vote}{}", end.unwrap_or_default()))
 }
@@ -166,10 +188,24 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
 pub fn resume(node: &Node, name: &str) -> Result<String, Refusal> {
     let status = node.root_group.status();
     let target = members::find(&status, name).map_err(Refusal::Refused)?;
-    let after = |member: &Member| if member.id == target.id { with_drained(member, false) } else { member.clone() };
-    replace_members(node, &status.members, &status.members.iter().map(after).collect())?;
+    replace_members(node, &status.members, &resumed(&status.members, target.id))?;
     tracing::info!("node {} is no longer drained", target.node);
     Ok(format!("Node {} is no longer drained.", target.node))
+}
+
+/// At the leader: ends the drain of the node with this key, whose process `run` has just sent a message, if
+/// another process was drained. A node whose disk is full has never stored the flag.
+pub(super) fn end_if_restarted(node: &Node, key: &Fingerprint, run: Option<u64>) {
+    let status = node.root_group.status();
+    let has_restarted =
+        |info: NodeInfo| info.key == *key && info.drained_run.is_some_and(|drained| Some(drained) != run);
+    // After a refusal, the next health check tries again.
+    if status.leader == Some(status.id)
+        && let Some(target) = status.members.iter().find(|it| NodeInfo::from_member(it).is_some_and(has_restarted))
+        && node.root_group.change_members(&status, resumed(&status.members, target.id)).is_ok()
+    {
+        tracing::info!("node {} has restarted, which ends its drain", target.node);
+    }
 }
 
 /// Changes the membership to `next`, unless it no longer equals `expected`.

@@ -5,6 +5,7 @@
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use corering_engine::raft::{FeatureLevel, LogIndex, Member, RaftGroup as _, ReplicaId};
@@ -17,7 +18,6 @@ use super::access::Protection;
 use super::catalog::relay;
 use super::groups::commands::publish_drains;
 use super::listener::{NOT_A_MEMBER, set_timeouts};
-use super::members;
 use super::node::Node;
 use super::node_info::NodeInfo;
 use super::peers::{CONNECT_TIMEOUT, PeerState};
@@ -25,6 +25,7 @@ use super::protocol::{self, Refusal, is_unknown_request};
 use super::removals::{Removals, has_valid_proof};
 use super::status::Cluster as _;
 use super::tls::Fingerprint;
+use super::{drain, members};
 
 /// The leader's commit index, and each member's replica id, node, vote and place among the other nodes.
 type ListedMembers = (u64, Vec<(u64, u16, bool, Option<usize>)>);
@@ -34,6 +35,19 @@ const PACKET_BYTES_MAX: u32 = 9216;
 
 /// A node that can connect sends several checks in this time.
 const CHECK_OVERDUE: Duration = Duration::from_secs(3);
+
+/// A failing or hanging disk counts as faulty after two seconds.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// What a check says about the node's disk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DiskReport {
+    /// The result of its periodic probes.
+    Latest,
+    /// The result of a new probe.
+    Probed,
+}
 
 /// Pads a message to a whole packet, so that a check fails on a path that drops those.
 pub(super) fn fill_packet(mut message: Value, socket: &TcpStream) -> Value {
@@ -62,6 +76,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["damaged_root"] = node.root.monitor.is_damaged().into();
     message["damaged_groups"] = node.groups.damaged_groups().iter().map(|group| group.0).collect();
     message["full"] = node.groups.is_full().into();
+    message["shutting_down"] = node.is_shutting_down.load(Ordering::Relaxed).into();
     message["refuses_for"] = node.groups.refuses_writes_for().map(|full| full.0).into();
     message["certificate_expired"] = node.peers.access.get().has_expired_certificate().into();
     message["disk_fault"] = node.groups.disk_fault().into();
@@ -159,6 +174,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
         node.groups.note_restart(number);
     }
     peers.update_peer(from, |peer| peer.run = run);
+    drain::end_if_restarted(node, from, run);
     record_members(node, message);
     relay::record_versions(node, &message["rights"]);
     peers.record_greeting(from, message);
@@ -166,7 +182,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| {
         peer.damaged_groups = damaged.into_iter().map(GroupId).collect();
         (peer.is_opening, peer.has_damaged_root) = (message["opening"] == true, message["damaged_root"] == true);
-        peer.is_full = message["full"] == true;
+        (peer.is_full, peer.is_shutting_down) = (message["full"] == true, message["shutting_down"] == true);
     });
     peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
     peers.update_peer(from, |peer| peer.refuses_writes_for = message["refuses_for"].as_u64());
@@ -199,8 +215,20 @@ pub(super) fn handle_check(node: &Node, key: &Fingerprint, request: &Value) -> V
         return Refusal::Wait(NOT_A_MEMBER.to_owned()).to_json();
     }
     record_message(node, key, request);
+    if request["probe_disk"] == true && !await_probe(node.groups.probe_disk()) {
+        return Refusal::Wait("its disk probe does not run".to_owned()).to_json();
+    }
     // The request itself may have reported the removal.
     if node.peers.removals().contains(key) { json!({ "removed": true }) } else { health_message(node, key) }
+}
+
+/// Returns `false` after a timeout.
+fn await_probe(has_result: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + PROBE_TIMEOUT;
+    while !has_result() && Instant::now() < deadline {
+        std::thread::sleep(PROBE_POLL_INTERVAL);
+    }
+    has_result()
 }
 
 /// A leader of an older release records no removals. So a confirmed leader also checks its member
@@ -214,8 +242,8 @@ fn was_removed(node: &Node, key: &Fingerprint, request: &Value) -> bool {
 }
 
 /// Checks one node and records the result. Returns whether it has passed.
-pub(super) fn check(node: &Node, other: &NodeInfo) -> bool {
-    let result = exchange(node, other);
+pub(super) fn check(node: &Node, other: &NodeInfo, disk: DiskReport) -> bool {
+    let result = exchange(node, other, disk);
     let has_passed = result.is_ok();
     if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::InvalidData) {
         // The nodes may have swapped their addresses.
@@ -244,9 +272,21 @@ pub(super) fn check_all(node: &Node) {
 
 /// The same for some of them. Returns those that have failed.
 pub(super) fn check_nodes(node: &Node, is_chosen: impl Fn(Option<NodeId>) -> bool) -> Vec<NodeId> {
+    check_in_parallel(node, is_chosen, DiskReport::Latest)
+}
+
+/// The same, after each chosen node has probed its disk. This node may be among them.
+pub(super) fn check_with_disks(node: &Node, is_chosen: impl Fn(Option<NodeId>) -> bool) -> Vec<NodeId> {
+    let own = node.groups.own_node().filter(|own| is_chosen(Some(*own))).map(|own| (own, node.groups.probe_disk()));
+    let mut failed = check_in_parallel(node, is_chosen, DiskReport::Probed);
+    failed.extend(own.and_then(|(own, has_result)| (!await_probe(has_result)).then_some(own)));
+    failed
+}
+
+fn check_in_parallel(node: &Node, is_chosen: impl Fn(Option<NodeId>) -> bool, disk: DiskReport) -> Vec<NodeId> {
     std::thread::scope(|scope| {
         let start = |(number, other): (Option<NodeId>, NodeInfo)| {
-            (number, std::thread::Builder::new().spawn_scoped(scope, move || check(node, &other)))
+            (number, std::thread::Builder::new().spawn_scoped(scope, move || check(node, &other, disk)))
         };
         let checks =
             Vec::from_iter(node.peers.others().into_iter().filter(|(number, _)| is_chosen(*number)).map(start));
@@ -257,9 +297,14 @@ pub(super) fn check_nodes(node: &Node, is_chosen: impl Fn(Option<NodeId>) -> boo
     })
 }
 
-pub(super) fn exchange(node: &Node, other: &NodeInfo) -> io::Result<()> {
+pub(super) fn exchange(node: &Node, other: &NodeInfo, disk: DiskReport) -> io::Result<()> {
     let (mut stream, key) = (node.peers.reach(other)?, &other.key);
-    let request = fill_packet(health_message(node, key), stream.get_ref());
+    let mut request = health_message(node, key);
+    if disk == DiskReport::Probed {
+        request["probe_disk"] = true.into();
+        set_timeouts(stream.get_ref(), Some(CONNECT_TIMEOUT + PROBE_TIMEOUT))?;
+    }
+    let request = fill_packet(request, stream.get_ref());
     // The node may have been removed during the handshake, and must not get the new secret.
     if node.peers.removals().contains(key) {
         return Ok(());

@@ -80,6 +80,7 @@ impl AdvertisedAddresses {
             slot_port: self.slot_port,
             key: tls.fingerprint,
             is_drained: false,
+            drained_run: None,
             is_reader: self.is_reader,
             version: VERSION.to_owned(),
         }
@@ -542,9 +543,9 @@ fn await_own_host(node: &Node) -> String {
 fn try_update_info(node: &Node, info: &NodeInfo) -> bool {
     let status = node.root_group.status();
     if status.leader == Some(status.id) {
-        return members::update_node_info(&*node.root_group, info).is_ok();
+        return members::update_node_info(&*node.root_group, info, Some(node.run)).is_ok();
     }
-    let request = json!({ "want": "move", "about": info.to_json() });
+    let request = json!({ "want": "move", "about": info.to_json(), "run": node.run });
     node.peers.others().iter().any(|(_, other)| node.peers.call(other, &request).is_ok())
 }
 

@@ -132,7 +132,9 @@ fn handle_request(
             info.iter().for_each(|info| node.peers.record_address(info.clone()));
             let status = node.root_group.status();
             let moved = match info {
-                Some(info) if status.leader == Some(status.id) => members::update_node_info(&*node.root_group, &info),
+                Some(info) if status.leader == Some(status.id) => {
+                    members::update_node_info(&*node.root_group, &info, request["run"].as_u64())
+                }
                 _ => Err("this node is not the leader".to_owned()),
             };
             protocol::write_message(&mut stream, &moved.map_or_else(|reason| json!({ "wait": reason }), |()| json!({})))

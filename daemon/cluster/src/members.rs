@@ -3,6 +3,7 @@
 //! Leaves to the engine's `replication/`: choosing the voters.
 
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use corering_engine::raft::{LogId, LogIndex, Member, Members, RaftError, RaftGroup, RaftNode, RaftStatus, ReplicaId};
@@ -28,6 +29,8 @@ pub const IS_BEHIND: &str = "is unresponsive or lagging";
 const IS_OPENING: &str = "is still opening its tables";
 const IS_DAMAGED: &str = "has a damaged table";
 const IS_FULL: &str = "has a full disk";
+const IS_FAULTY: &str = "has a faulty disk";
+const IS_SHUTTING_DOWN: &str = "is shutting down";
 
 /// The last entry that a replica has acknowledged to the leader.
 pub fn match_index(status: &RaftStatus, id: ReplicaId) -> Option<LogIndex> {
@@ -104,7 +107,8 @@ pub fn await_caught_up(node: &Node) -> Result<(RaftStatus, Vec<ReplicaId>), Refu
 }
 
 /// Like [`await_caught_up`], before `leaving` is stopped. Heartbeats pass a hanging disk, and a link that
-/// drops large packets. So each replica must store a new entry, and each other node pass a new health check.
+/// drops large packets. So each replica must store a new entry, and each other node pass a new health
+/// check and a new disk probe.
 /// Nor does a node with [`storage_trouble`] count, unless it votes and `leaving` is no better.
 pub fn await_working(node: &Node, leaving: Option<NodeId>) -> Result<(RaftStatus, Vec<ReplicaId>), Refusal> {
     let deadline = Instant::now() + OPEN_TIMEOUT;
@@ -148,7 +152,20 @@ pub fn full_voters(node: &Node) -> Vec<NodeId> {
 
 /// Why [`await_working`] has left out a member.
 pub fn describe_missing(node: &Node, member: &Member) -> &'static str {
-    storage_trouble(node, &node.root_group.status(), member).unwrap_or(IS_BEHIND)
+    let has_faulty_disk = node.groups.nodes_with_faulty_disks().contains(&member.node);
+    let cause = storage_trouble(node, &node.root_group.status(), member).or_else(|| imminent_failure(node, member));
+    cause.unwrap_or(if has_faulty_disk { IS_FAULTY } else { IS_BEHIND })
+}
+
+/// Why a node that still stores entries will soon store none, as of its last health check.
+pub fn imminent_failure(node: &Node, member: &Member) -> Option<&'static str> {
+    let (is_shutting_down, disk_fault) = if node.groups.own_node() == Some(member.node) {
+        (node.is_shutting_down.load(Ordering::Relaxed), node.groups.disk_fault())
+    } else {
+        let peer = Some(node.peers.peer(&NodeInfo::from_member(member)?.key)).filter(|it| it.unreachable.is_none())?;
+        (peer.is_shutting_down, peer.disk_fault)
+    };
+    if is_shutting_down { Some(IS_SHUTTING_DOWN) } else { disk_fault.map(|_| IS_FAULTY) }
 }
 
 fn find_working(node: &Node, leaving: Option<NodeId>) -> Result<(RaftStatus, Vec<ReplicaId>), Refusal> {
@@ -157,8 +174,11 @@ fn find_working(node: &Node, leaving: Option<NodeId>) -> Result<(RaftStatus, Vec
     let _ = node.root_group.change_members(&before, before.members.clone());
     let (status, caught_up) = await_caught_up(node)?;
     let stored = || status.members.iter().filter(|member| caught_up.contains(&member.id));
-    let failed = health::check_nodes(node, |number| number != leaving && stored().any(|it| Some(it.node) == number));
-    let working = stored().filter(|member| !failed.contains(&member.node)).map(|member| member.id).collect();
+    let stays = |number| number != leaving && stored().any(|it| Some(it.node) == number);
+    let failed = health::check_with_disks(node, stays);
+    let works =
+        |it: &&Member| !stays(Some(it.node)) || !failed.contains(&it.node) && imminent_failure(node, it).is_none();
+    let working = stored().filter(works).map(|member| member.id).collect();
     Ok((status, working))
 }
 
@@ -208,13 +228,20 @@ pub fn find<'a>(status: &'a RaftStatus, name: &str) -> Result<&'a Member, String
     }
 }
 
-/// Replaces a node's metadata in the member list, for example after it moved or its drain ended.
-pub fn update_node_info(group: &dyn RaftGroup, info: &NodeInfo) -> Result<(), String> {
-    let updated = |member: &Member| {
-        let is_target = NodeInfo::from_member(member).is_some_and(|before| before.key == info.key);
-        if is_target { Member { metadata: info.to_bytes().into(), ..member.clone() } } else { member.clone() }
+/// Replaces a node's metadata in the member list with what its process `run` has announced at its start.
+pub fn update_node_info(group: &dyn RaftGroup, info: &NodeInfo, run: Option<u64>) -> Result<(), String> {
+    change_members(group, |status| Ok(status.members.iter().map(|it| with_announced(it, info, run)).collect()))
+        .map(drop)
+}
+
+/// A drain of the announcing process is newer than the announcement, and stays.
+fn with_announced(member: &Member, info: &NodeInfo, run: Option<u64>) -> Member {
+    let Some(before) = NodeInfo::from_member(member).filter(|before| before.key == info.key) else {
+        return member.clone();
     };
-    change_members(group, |status| Ok(status.members.iter().map(updated).collect())).map(drop)
+    let drained_run = before.drained_run.filter(|drained| Some(*drained) == run);
+    let after = NodeInfo { is_drained: drained_run.is_some(), drained_run, ..info.clone() };
+    Member { metadata: after.to_bytes().into(), ..member.clone() }
 }
 
 pub(crate) fn redis_node_id(id: ReplicaId) -> String {
@@ -273,6 +300,19 @@ pub(crate) mod tests {
                 .map(|(id, _, match_index)| (ReplicaId(*id), LogIndex(*match_index)))
                 .collect(),
             since_last_contact: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn an_announcement_ends_only_the_drain_of_another_process() {
+        for (drained_run, run, stays) in
+            [(Some(1), Some(1), true), (Some(1), Some(2), false), (Some(1), None, false), (None, None, false)]
+        {
+            let metadata = NodeInfo { is_drained: true, drained_run, ..NodeInfo::default() }.to_bytes().into();
+            let member = Member { id: ReplicaId(1), node: NodeId(1), is_voter: true, metadata };
+            let announced = NodeInfo { version: "new".to_owned(), ..NodeInfo::default() };
+            let after = NodeInfo::from_member(&with_announced(&member, &announced, run)).unwrap();
+            assert_eq!((after.is_drained, &*after.version), (stays, "new"), "{drained_run:?}, {run:?}");
         }
     }
 

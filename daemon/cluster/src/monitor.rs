@@ -20,6 +20,8 @@ use super::{groups, health, leadership_transfer, members};
 
 const TICK: Duration = Duration::from_millis(100);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A node that has just started, or a change that is on its way, shows other users for a shorter time.
+const USERS_LAG: Duration = Duration::from_millis(1500);
 const SLOW_VOTERS: &str = "all nodes respond, so elections may be timing out: look for overloaded machines or slow disks, or raise the setting failover";
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -68,7 +70,7 @@ pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKi
             let text =
                 format!("{weak} {what}, unlike {strong}: clients of {strong} may fail while {weak} is the leader");
             problems.insert((number, ProblemKind::Protection), text);
-        } else if peer.has_other_users {
+        } else if peer.other_users_since.zip(peer.checked_at).is_some_and(|(since, at)| at > since + USERS_LAG) {
             let text = format!("{other_name} and {own_name} have different users, passwords or TLS settings");
             problems.insert((number, ProblemKind::OtherUsers), text);
         }
@@ -160,7 +162,9 @@ impl ClusterMonitor {
             let has_returned = peer.unreachable.is_some() && peer.checked_at.is_some_and(|at| at.elapsed() < 2 * TICK);
             let interval =
                 if has_returned || health::needs_probe(&self.node, &other.key) { TICK } else { CHECK_INTERVAL };
-            self.start_check(Some(other.key), interval, move |node| _ = health::check(node, &other));
+            self.start_check(Some(other.key), interval, move |node| {
+                _ = health::check(node, &other, health::DiskReport::Latest)
+            });
         }
         // A missing node may have taken this one's former address.
         let former = self.node.peers.former_address().filter(|_| misses_any);

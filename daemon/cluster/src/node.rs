@@ -110,6 +110,8 @@ pub struct Node {
     /// A random number that tells this process from earlier ones.
     pub(super) run: u64,
     is_removed: AtomicBool,
+    /// The process has begun to shut down. It votes until its clients have their replies.
+    pub is_shutting_down: AtomicBool,
     pub(super) has_served_backup: AtomicBool,
     /// Snapshots that this node is sending, with the number and the client address of each
     /// receiver.
@@ -241,6 +243,7 @@ impl Node {
             offers: Mutex::default(),
             run: machine.random_u64(),
             is_removed: AtomicBool::new(false),
+            is_shutting_down: AtomicBool::new(false),
             has_served_backup: AtomicBool::new(false),
             transfers: Mutex::default(),
             this: Weak::clone(this),

@@ -21,6 +21,8 @@ pub struct NodeInfo {
     pub key: Fingerprint,
     /// The node is about to be stopped (`drain.rs`).
     pub is_drained: bool,
+    /// The process that was drained (`Node::run`). Older releases neither report nor keep it.
+    pub drained_run: Option<u64>,
     /// The node has `role = learner`, so it is never promoted.
     pub is_reader: bool,
     /// The program version that the node reported at its last start.
@@ -29,11 +31,13 @@ pub struct NodeInfo {
 
 impl NodeInfo {
     pub fn to_json(&self) -> Value {
-        let NodeInfo { client_address, cluster_address, slot_port, key, is_drained, is_reader, version } = self;
+        let NodeInfo { client_address, cluster_address, slot_port, key, is_drained, drained_run, is_reader, version } =
+            self;
         let mut value = json!({
             "clients": client_address, "nodes": cluster_address, "key": hex(key), "is_drained": is_drained, "is_reader": is_reader, "version": version,
         });
         slot_port.iter().for_each(|port| value["slot_port"] = (*port).into());
+        drained_run.iter().for_each(|run| value["drained_run"] = (*run).into());
         value
     }
 
@@ -48,6 +52,7 @@ impl NodeInfo {
             slot_port: value["slot_port"].as_u64().and_then(|port| port.try_into().ok()),
             key,
             is_drained,
+            drained_run: value["drained_run"].as_u64(),
             is_reader,
             version,
         })
@@ -87,6 +92,7 @@ mod tests {
             slot_port: Some(7380),
             key: [7; 32],
             is_drained: true,
+            drained_run: Some(u64::MAX),
             is_reader: true,
             version: VERSION.to_owned(),
         };

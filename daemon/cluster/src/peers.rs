@@ -58,8 +58,8 @@ pub struct PeerState {
     pub protection: Option<Protection>,
     /// For a legacy node: the term in which its client port showed `protection`.
     pub probed_term: Option<Term>,
-    /// Its users, passwords or TLS mode differ from this node's.
-    pub has_other_users: bool,
+    /// Since when its users, passwords or TLS mode have differed from this node's.
+    pub other_users_since: Option<std::time::Instant>,
     pub refuses_writes: bool,
     /// As its status says, if it leads the root group.
     pub are_writes_stopped: bool,
@@ -81,6 +81,7 @@ pub struct PeerState {
     pub(crate) has_damaged_root: bool,
     /// One of its replicas lacks the space to vote.
     pub(crate) is_full: bool,
+    pub(crate) is_shutting_down: bool,
     /// Why the last health check failed.
     pub unreachable: Option<String>,
     /// One of this process's health checks of it has ended.
@@ -240,8 +241,10 @@ impl PeerDirectory {
         let by_certificate = protection.and_then(|theirs| theirs.users_by_certificate);
         self.update_peer(key, |peer| {
             (peer.is_legacy, peer.protection, peer.probed_term) = (protection.is_none(), protection, None);
-            peer.has_other_users = greeting["users"].as_str().is_some_and(|users| users != digest)
+            let has_other_users = greeting["users"].as_str().is_some_and(|users| users != digest)
                 || by_certificate.is_some_and(|theirs| theirs != access.settings.users_by_certificate);
+            peer.other_users_since =
+                has_other_users.then(|| peer.other_users_since.unwrap_or_else(std::time::Instant::now));
         });
     }
 

@@ -12,7 +12,7 @@ use crate::health::{damaged_replicas, unequal_peer_settings, unreported_faults};
 use crate::members::{describe_quorum, full_voters, leader, match_index, redis_node_id};
 use crate::monitor::{self, ProblemKind};
 use crate::node::Node;
-use crate::node_info::NodeInfo;
+use crate::node_info::{NodeInfo, is_drained};
 use crate::status::{ClusterReport, NodeReport, NodeRole, TransferReport};
 
 pub(crate) fn build(node: &Node, transfers: Vec<TransferReport>) -> ClusterReport {
@@ -120,8 +120,10 @@ fn warnings(node: &Node, health: &RootHealth) -> Vec<String> {
     }
     let in_data_groups = damaged_replicas(node).into_iter().map(|(number, _)| number);
     let damaged = Vec::from_iter(health.damaged.iter().map(|member| member.node).chain(in_data_groups));
-    for drained in node.root.monitor.stopping() {
-        let waiting = [("a repair waits", &damaged), ("a full node keeps its vote", &full_voters(node))];
+    let waiting = [("a repair waits", damaged), ("a full node keeps its vote", full_voters(node))];
+    let members = node.groups.members();
+    let is_listed_as_drained = |number: &NodeId| members.iter().any(|it| it.node == *number && is_drained(it));
+    for drained in node.root.monitor.stopping().into_iter().filter(is_listed_as_drained) {
         for (what, _) in waiting.iter().filter(|(_, nodes)| nodes.iter().any(|it| *it != drained)) {
             all.push(format!("{what} if its quorum needs the drained node {drained}: restart or `resume` that node"));
         }

@@ -4,6 +4,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use corering_cluster::control::ControlEvent;
@@ -216,6 +217,7 @@ impl NodeLoop<'_> {
                 }
                 Ok(ControlEvent::Stop { reason, .. }) => {
                     tracing::info!("stopping: {reason}");
+                    self.node.is_shutting_down.store(true, Ordering::Relaxed);
                     self.threads.close_clients(self.program.settings.shutdown_timeout);
                     self.node.stop_follower();
                     return Ok(());
@@ -278,6 +280,7 @@ impl NodeLoop<'_> {
             StopReason::Failed(_) => self.has_lost_leadership(),
             StopReason::Requested { .. } => {
                 notify::stopping();
+                self.node.is_shutting_down.store(true, Ordering::Relaxed);
                 if self.transfer_before_exit(&service) {
                     tracing::info!("another node has taken over leadership");
                     self.threads.stop_leading(&service.shared, Duration::ZERO);

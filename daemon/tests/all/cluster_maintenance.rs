@@ -136,6 +136,24 @@ fn a_rolling_restart_causes_no_client_error_and_acknowledges_every_write() {
 }
 
 #[test]
+fn no_command_counts_on_a_node_that_is_shutting_down() {
+    let cluster = Cluster::new(&["--shutdown-timeout", "3600", "--failover", "2000"]);
+    cluster.move_leader_to(0);
+    // A client that reads no replies delays the shutdown.
+    let mut client = Client::connect(cluster.port(1));
+    client.call(&["SET", "big", &"x".repeat(2 << 20)]);
+    client.send_raw(&b"GET big\r\n".repeat(40)).unwrap();
+    assert_eq!(client.stream().peek(&mut [0]).unwrap(), 1, "the replies have begun");
+    let node = cluster.nodes[1].as_ref().unwrap();
+    node.signal("TERM");
+    until("the shutdown begins", || node.log_text().contains("stopping: "));
+    for command in ["drain", "remove"] {
+        // A busy machine may give another reason at first.
+        until(command, || cluster.run(&["cluster", command, "2"]).unwrap_err().contains("node 1 is shutting down"));
+    }
+}
+
+#[test]
 fn a_drained_node_gives_up_leadership_and_vote_and_blocks_a_second_drain() {
     let mut cluster = Cluster::new(LONG_FAILOVER);
     let counters = CounterClients::start(&cluster);

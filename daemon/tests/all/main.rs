@@ -11,6 +11,7 @@ mod clients;
 mod cluster;
 mod cluster_catalog;
 mod cluster_consensus;
+mod cluster_disks;
 mod cluster_exactly_once;
 mod cluster_failover;
 mod cluster_forwarding;

@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_base::event::Event;
 use corering_base::layout::ENTRIES_DIR;
 use corering_runtime::{
     AlignedBuf, BLOCK, Executor, File, Fs, Host, IoBuf, IoOp, OpenMode, TaskClass, run_blocking_via,
@@ -27,7 +28,12 @@ const FAULTY_AFTER_NS: u64 = 2_000_000_000;
 #[derive(Default)]
 pub struct DiskProbe {
     state: Mutex<ProbeState>,
+    requested: Arc<Event>,
 }
+
+/// The number of probes that had begun at the time of a [`DiskProbe::request`].
+#[derive(Clone, Copy)]
+pub struct ProbeRequest(u64);
 
 #[derive(Default)]
 struct ProbeState {
@@ -36,6 +42,9 @@ struct ProbeState {
     /// Why the last probe failed.
     error: Option<String>,
     has_new_failure: bool,
+    begun: u64,
+    /// The value of `begun` during the last successful probe.
+    succeeded: u64,
 }
 
 impl DiskProbe {
@@ -43,10 +52,11 @@ impl DiskProbe {
     /// a lack of space is no fault.
     pub fn start(self: &Arc<Self>, host: &dyn Host, executor: &Rc<dyn Executor>, full_below: u64) {
         let (probe, fs, clock, writer) = (Arc::downgrade(self), host.fs(), host.clock(), Rc::clone(executor));
+        let requested = Arc::clone(&self.requested);
         let run = async move {
             let mut file = None;
             loop {
-                writer.sleep(INTERVAL).await;
+                futures_lite::future::or(writer.sleep(INTERVAL), requested.wait()).await;
                 let Some(probe) = probe.upgrade() else { return };
                 probe.begin(clock.monotonic_ns());
                 let error = write_and_create(&*writer, &fs, &mut file).await.err();
@@ -58,17 +68,32 @@ impl DiskProbe {
     }
 
     pub(crate) fn begin(&self, now: u64) {
-        self.state.lock().started_at.get_or_insert(now);
+        let mut state = self.state.lock();
+        state.started_at.get_or_insert(now);
+        state.begun += 1;
     }
 
     pub(crate) fn finish(&self, error: Option<io::Error>) {
         let mut state = self.state.lock();
         state.started_at = state.started_at.filter(|_| error.is_some());
+        state.succeeded = if error.is_none() { state.begun } else { state.succeeded };
         state.has_new_failure |= error.as_ref().is_some_and(|error| !is_no_space(error));
         state.error = error.map(|error| match error.kind() {
             ErrorKind::StorageFull => format!("it has free space, but perhaps no inodes: {error}"),
             _ => format!("files cannot be created or written in the data directory: {error}"),
         });
+    }
+
+    /// Starts a probe ahead of its time. [`DiskProbe::fault`] alone may be three seconds out of date.
+    pub fn request(&self) -> ProbeRequest {
+        let request = ProbeRequest(self.state.lock().begun);
+        self.requested.set();
+        request
+    }
+
+    /// Whether [`DiskProbe::fault`] covers the time of `request`: a later probe has succeeded, or the disk is faulty.
+    pub fn has_result(&self, request: ProbeRequest, now: u64) -> bool {
+        self.is_faulty(now) || self.state.lock().succeeded > request.0
     }
 
     /// Whether a probe has failed since the last call, other than for lack of space.
@@ -122,4 +147,24 @@ fn create_unnamed(fs: &dyn Fs) -> io::Result<Arc<dyn File>> {
     let file = fs.open(&path, OpenMode::CreateNewDirect)?;
     fs.remove_file(&path)?;
     file.allocate(BLOCK as u64).map(|_| file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_answered_by_a_later_success_or_by_a_fault() {
+        let probe = DiskProbe::default();
+        probe.begin(0);
+        let request = probe.request();
+        probe.finish(None);
+        assert!(!probe.has_result(request, 1), "that probe began before the request");
+        probe.begin(1);
+        probe.finish(Some(ErrorKind::StorageFull.into()));
+        assert_eq!([0, 1].map(|late| probe.has_result(request, FAULTY_AFTER_NS + late)), [false, true]);
+        probe.begin(2);
+        probe.finish(None);
+        assert!(probe.has_result(request, 3) && probe.fault(3).is_none());
+    }
 }

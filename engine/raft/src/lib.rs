@@ -50,7 +50,7 @@ use corering_base::error::Error;
 use corering_runtime::peers::NodeId;
 use corering_runtime::{Clock, Executor, LocalFuture};
 
-pub use self::disk_probe::DiskProbe;
+pub use self::disk_probe::{DiskProbe, ProbeRequest};
 pub use self::feature_level::FeatureLevel;
 pub use self::group_time::CLOCK_SKEW_MS_MAX;
 pub use self::node::{RaftNode, RaftOptions, RaftTasks};

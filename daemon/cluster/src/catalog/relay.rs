@@ -74,7 +74,10 @@ pub async fn catch_up_with_quorum(node: &Arc<Node>, leader: &Leader, executor: &
         let (node, confirmed) = (Arc::clone(node), Arc::downgrade(&confirmed));
         let ask = move || {
             while confirmed.strong_count() > 0 {
-                if health::exchange(&node, &other).and_then(|()| catch_up(&node, &other)).is_ok() {
+                if health::exchange(&node, &other, health::DiskReport::Latest)
+                    .and_then(|()| catch_up(&node, &other))
+                    .is_ok()
+                {
                     confirmed.upgrade().inspect(|count| _ = count.fetch_add(1, Ordering::SeqCst));
                     return;
                 }

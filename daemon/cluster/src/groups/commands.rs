@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::{root_voters, status};
 use crate::drain::link_against_quorum;
-use crate::health::damaged_replicas;
+use crate::health::{damaged_replicas, nodes_where};
 use crate::node::Node;
 use crate::node_info::is_drained;
 use crate::protocol::Refusal;
@@ -229,14 +229,15 @@ pub(super) fn has_replicas_to_move(groups: &Groups, view: &View, drained: NodeId
     held.any(|group| will_leave(drained, &group.members.voters, &active, replicas))
 }
 
-/// Tells this node's replicas which nodes may be stopped. One that has replicas to move may not, and
-/// the move may need a repair first.
+/// Tells this node's replicas which nodes are shutting down, or may be stopped. A drained node that has
+/// replicas to move may not, and the move may need a repair first.
 pub(crate) fn publish_drains(node: &Node) {
     let _guard = node.drains_lock.lock();
     let groups = &node.groups;
     let members = groups.members();
     let drained = members.iter().filter(|member| is_drained(member)).map(|member| member.node);
-    let stopping = Vec::from_iter(drained.filter(|it| !has_replicas_to_move(groups, &groups.view(), *it)));
+    let mut stopping = Vec::from_iter(drained.filter(|it| !has_replicas_to_move(groups, &groups.view(), *it)));
+    stopping.extend(nodes_where(node, |peer| peer.is_shutting_down && peer.unreachable.is_none()));
     groups.data_replicas().iter().chain([&node.root]).for_each(|replica| replica.monitor.note_stopping(&stopping));
 }
 

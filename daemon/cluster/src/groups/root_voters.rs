@@ -38,8 +38,9 @@ pub fn improve(node: &Arc<Node>) -> Option<()> {
     if 2 * voters().filter(|voter| caught_up.contains(&voter.id)).count() <= voters().count() {
         return None;
     }
-    let failed = health::check_nodes(node, |number| number == Some(new.node));
-    if !failed.is_empty() || members::storage_trouble(node, &status, new).is_some() {
+    let failed = health::check_with_disks(node, |number| number == Some(new.node));
+    let trouble = members::imminent_failure(node, new).or_else(|| members::storage_trouble(node, &status, new));
+    if !failed.is_empty() || trouble.is_some() {
         return None;
     }
     if old.id == status.id {

@@ -109,7 +109,8 @@ pub(crate) fn add_groups(report: &mut ClusterReport, node: &Node, damaged: &[(No
 pub(crate) fn describe_drains(groups: &Groups) -> String {
     let describe = |node| {
         let is_needed = |view: View| {
-            has_replicas_to_move(groups, &view, node) || view.groups.values().any(|group| group.leader == Some(node))
+            let leads = view.groups.values().any(|group| group.leader == Some(node));
+            groups.is_reporting(&view, node) && (leads || has_replicas_to_move(groups, &view, node))
         };
         let is_unfinished = groups.is_grown() && is_needed(groups.view());
         format!("node {node} is {}; ", if is_unfinished { "still draining, so do not stop it" } else { "drained" })
