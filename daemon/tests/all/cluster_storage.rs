@@ -10,7 +10,7 @@ use corering_resp::Value;
 
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, Server, SetOnDrop, corering, flip_bit, until};
-use crate::group_operations::{await_status, status};
+use crate::group_operations::await_status;
 
 /// Returns `len` incompressible bytes.
 fn value(n: usize, len: usize) -> Vec<u8> {
