@@ -1,6 +1,6 @@
 //! How many failures the root group can survive now, and why not more.
 //!
-//! Guards: a voter counts only if it stores entries, is intact and reaches the others.
+//! Guards: a voter counts only if it stores entries, is intact, reaches the others and is not shutting down.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +15,7 @@ use crate::{Groups, Unready, superseded_voters};
 pub struct Findings {
     pub unreachable: Vec<NodeId>,
     pub faulty_disks: Vec<NodeId>,
+    pub shutting_down: Vec<NodeId>,
     /// They are receiving a snapshot, so their former replicas are gone.
     pub rebuilding: Vec<NodeId>,
 }
@@ -63,8 +64,8 @@ impl RootHealth {
         let mut health = RootHealth { unready, incoming, ..RootHealth::default() };
         status.members.iter().for_each(|member| health.judge(member, findings));
         let damaged = health.damaged.iter().filter(|member| member.is_voter).map(|member| member.node);
-        let discounted = health.slow.iter().chain(&findings.faulty_disks).copied().chain(damaged);
-        health.discounted = Vec::from_iter(BTreeSet::from_iter(discounted));
+        let discounted = health.slow.iter().chain(&findings.faulty_disks).chain(&findings.shutting_down);
+        health.discounted = Vec::from_iter(BTreeSet::from_iter(discounted.copied().chain(damaged)));
         health.discount_links(status, links);
 
         let is_superseded = |member: &&Member| {

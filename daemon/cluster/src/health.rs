@@ -114,6 +114,13 @@ pub(super) fn nodes_where(node: &Node, holds: impl Fn(PeerState) -> bool) -> Vec
     others.filter(|(_, info)| holds(node.peers.peer(&info.key))).filter_map(|(number, _)| number).collect()
 }
 
+/// This node may be among them.
+pub(super) fn nodes_shutting_down(node: &Node) -> Vec<NodeId> {
+    let mut all = nodes_where(node, |peer| peer.is_shutting_down && peer.unreachable.is_none());
+    all.extend(node.groups.own_node().filter(|_| node.is_shutting_down.load(Ordering::Relaxed)));
+    all
+}
+
 /// The replicas of data groups that have a damaged table.
 pub(super) fn damaged_replicas(node: &Node) -> Vec<(NodeId, GroupId)> {
     let of_peer = |(number, info): (_, NodeInfo)| (number, node.peers.peer(&info.key).damaged_groups);

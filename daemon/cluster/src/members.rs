@@ -3,7 +3,6 @@
 //! Leaves to the engine's `replication/`: choosing the voters.
 
 use std::net::IpAddr;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use corering_engine::raft::{LogId, LogIndex, Member, Members, RaftError, RaftGroup, RaftNode, RaftStatus, ReplicaId};
@@ -159,13 +158,10 @@ pub fn describe_missing(node: &Node, member: &Member) -> &'static str {
 
 /// Why a node that still stores entries will soon store none, as of its last health check.
 pub fn imminent_failure(node: &Node, member: &Member) -> Option<&'static str> {
-    let (is_shutting_down, disk_fault) = if node.groups.own_node() == Some(member.node) {
-        (node.is_shutting_down.load(Ordering::Relaxed), node.groups.disk_fault())
-    } else {
-        let peer = Some(node.peers.peer(&NodeInfo::from_member(member)?.key)).filter(|it| it.unreachable.is_none())?;
-        (peer.is_shutting_down, peer.disk_fault)
-    };
-    if is_shutting_down { Some(IS_SHUTTING_DOWN) } else { disk_fault.map(|_| IS_FAULTY) }
+    let mut faulty = health::nodes_where(node, |peer| peer.disk_fault.is_some() && peer.unreachable.is_none());
+    faulty.extend(node.groups.disk_fault().and(node.groups.own_node()));
+    let causes = [(health::nodes_shutting_down(node), IS_SHUTTING_DOWN), (faulty, IS_FAULTY)];
+    causes.into_iter().find_map(|(nodes, why)| nodes.contains(&member.node).then_some(why))
 }
 
 fn find_working(node: &Node, leaving: Option<NodeId>) -> Result<(RaftStatus, Vec<ReplicaId>), Refusal> {

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -160,8 +161,10 @@ impl ClusterMonitor {
             // A node that has returned counts only once it is reached.
             let peer = self.node.peers.peer(&other.key);
             let has_returned = peer.unreachable.is_some() && peer.checked_at.is_some_and(|at| at.elapsed() < 2 * TICK);
-            let interval =
-                if has_returned || health::needs_probe(&self.node, &other.key) { TICK } else { CHECK_INTERVAL };
+            // The others must stop counting on this node.
+            let has_news = self.node.is_shutting_down.load(Ordering::Relaxed);
+            let is_urgent = has_returned || has_news || health::needs_probe(&self.node, &other.key);
+            let interval = if is_urgent { TICK } else { CHECK_INTERVAL };
             self.start_check(Some(other.key), interval, move |node| {
                 _ = health::check(node, &other, health::DiskReport::Latest)
             });

@@ -8,7 +8,7 @@ use corering_engine::runtime::peers::NodeId;
 use corering_groups::{Findings, RootHealth, UNRESPONSIVE_AFTER, Unready};
 
 use crate::groups::status::{add_groups, describe_drains};
-use crate::health::{damaged_replicas, unequal_peer_settings, unreported_faults};
+use crate::health::{damaged_replicas, nodes_shutting_down, unequal_peer_settings, unreported_faults};
 use crate::members::{describe_quorum, full_voters, leader, match_index, redis_node_id};
 use crate::monitor::{self, ProblemKind};
 use crate::node::Node;
@@ -33,6 +33,13 @@ pub(crate) fn build(node: &Node, transfers: Vec<TransferReport>) -> ClusterRepor
     {
         report.advice = format!("in some groups, {}; {}", describe_full(full), report.advice);
     }
+    // A follower answers for a leader that cannot commit its first entry.
+    if let Some(info) = leader(&status).filter(|leader| leader.id != status.id).and_then(NodeInfo::from_member)
+        && node.peers.peer(&info.key).are_writes_stopped
+        && !std::mem::replace(&mut report.are_writes_stopped, true)
+    {
+        report.advice = format!("the leader reports that writes have stopped; {}", report.advice);
+    }
     report.advice = describe_drains(&node.groups) + &node.missing_shares().unwrap_or(report.advice);
     if node.is_removed() {
         report.advice = "this node was removed and is stopping, so this status is out of date".to_owned();
@@ -47,6 +54,7 @@ fn of_root_group(node: &Node, status: &mut RaftStatus, transfers: Vec<TransferRe
     let findings = Findings {
         unreachable: with(ProblemKind::Unreachable),
         faulty_disks: with(ProblemKind::FaultyDisk),
+        shutting_down: nodes_shutting_down(node),
         rebuilding: transfers.iter().map(|transfer| NodeId(transfer.number)).collect(),
     };
     let health = node.groups.root_health(status, &findings);
@@ -128,6 +136,7 @@ fn warnings(node: &Node, health: &RootHealth) -> Vec<String> {
             all.push(format!("{what} if its quorum needs the drained node {drained}: restart or `resume` that node"));
         }
     }
+    all.extend(nodes_shutting_down(node).iter().map(|number| format!("node {number} is shutting down")));
     all.extend(unequal_peer_settings(node));
     // With several groups, the broken links of all nodes are listed with those.
     for (one, other) in health.broken_links.iter().filter(|_| !node.groups.is_grown()) {
@@ -218,6 +227,7 @@ mod tests {
             (Some(Unready::Behind), none(), "votes", true, NO_SPARE),
             (Some(Unready::Damaged), none(), "votes", true, "not all voters are intact; 0 of them can fail"),
             (None, Findings { faulty_disks: third(), ..none() }, "votes", true, NO_SPARE),
+            (None, Findings { shutting_down: third(), ..none() }, "votes", true, NO_SPARE),
             (None, Findings { unreachable: third(), ..none() }, "votes", false, NO_SPARE),
             (None, Findings { rebuilding: third(), ..none() }, "follows", false, NO_SPARE),
         ] {

@@ -143,6 +143,26 @@ fn the_status_fails_while_full_disks_refuse_writes() {
     assert!(!set(&cluster, 1, 100).is_error() && has_value(&cluster, 0, 100));
 }
 
+#[test]
+fn the_status_fails_at_a_follower_whose_new_leader_can_commit_nothing() {
+    let shape = DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
+    let test = "the_status_fails_at_a_follower_whose_new_leader_can_commit_nothing";
+    let Some(disk) = SmallDisk::create(test, &shape) else { return };
+    let mut cluster = with_one_small_disk(&disk, &[]);
+    cluster.move_leader_to(2);
+    cluster.stop(0);
+    disk.fill();
+    assert!(!set(&cluster, 0, 100).is_error());
+    cluster.nodes[2] = None;
+    cluster.start(0, &[]);
+    for node in [1, 0] {
+        until("the status fails, and says why", || {
+            let output = corering(&["cluster", "--port", &cluster.port(node).to_string()]);
+            output.status.code() == Some(1) && String::from_utf8_lossy(&output.stdout).contains("writes have stopped")
+        });
+    }
+}
+
 /// Takes all space but `left` bytes, as another program might. Returns the file.
 fn fill_except(disk: &SmallDisk, left: u64) -> PathBuf {
     let (path, space) = (disk.path().join("other"), rustix::fs::statvfs(disk.path()).unwrap());

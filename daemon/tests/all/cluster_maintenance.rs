@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, until};
+use crate::group_operations::{await_status, status};
 use crate::operations::{metrics_port, scrape};
 
 /// One client per node, each of which increments a key and reads it back. After a disconnect a
@@ -147,6 +148,8 @@ fn no_command_counts_on_a_node_that_is_shutting_down() {
     let node = cluster.nodes[1].as_ref().unwrap();
     node.signal("TERM");
     until("the shutdown begins", || node.log_text().contains("stopping: "));
+    await_status(&cluster, "node 1 is shutting down");
+    assert!(status(&cluster).contains("writes stop if another one fails"), "{}", status(&cluster));
     for command in ["drain", "remove"] {
         // A busy machine may give another reason at first.
         until(command, || cluster.run(&["cluster", command, "2"]).unwrap_err().contains("node 1 is shutting down"));

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::{root_voters, status};
 use crate::drain::link_against_quorum;
-use crate::health::{damaged_replicas, nodes_where};
+use crate::health::damaged_replicas;
 use crate::node::Node;
 use crate::node_info::is_drained;
 use crate::protocol::Refusal;
@@ -237,7 +237,7 @@ pub(crate) fn publish_drains(node: &Node) {
     let members = groups.members();
     let drained = members.iter().filter(|member| is_drained(member)).map(|member| member.node);
     let mut stopping = Vec::from_iter(drained.filter(|it| !has_replicas_to_move(groups, &groups.view(), *it)));
-    stopping.extend(nodes_where(node, |peer| peer.is_shutting_down && peer.unreachable.is_none()));
+    stopping.extend(health::nodes_shutting_down(node));
     groups.data_replicas().iter().chain([&node.root]).for_each(|replica| replica.monitor.note_stopping(&stopping));
 }
 

@@ -9,6 +9,7 @@ use corering_groups::report::{Order, Policy};
 use corering_groups::{GroupHealth, GroupId, Groups, View};
 
 use super::commands::has_replicas_to_move;
+use crate::health::nodes_shutting_down;
 use crate::node::Node;
 use crate::node_info::is_drained;
 use crate::status::ClusterReport;
@@ -58,7 +59,9 @@ pub(crate) fn add_groups(report: &mut ClusterReport, node: &Node, damaged: &[(No
     if !groups.is_grown() {
         return report.warnings.extend(node.root.monitor.full_nodes().into_iter().map(describe_full));
     }
-    let (view, orders) = (view_with_damage(groups, damaged), groups.orders());
+    let (mut view, orders) = (view_with_damage(groups, damaged), groups.orders());
+    let shutting_down = nodes_shutting_down(node);
+    view.groups.values_mut().for_each(|group| group.members.unready.extend(&shutting_down));
     for (node, group) in damaged {
         report.warnings.push(format!("node {node} has a damaged table in group {group}; see its log"));
     }

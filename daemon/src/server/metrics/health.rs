@@ -48,9 +48,5 @@ pub(super) fn cluster_refuses_writes(node: &Node, report: &ClusterReport, servin
     let is_full = serving.map_or(leader.refuses_writes, |shared| {
         shared.stats.refuses_writes() && (report.groups.is_empty() || report.totals.led > 0)
     });
-    is_full
-        || misses_leader(node)
-        || report.are_writes_stopped
-        || leader.are_writes_stopped
-        || report.totals.leaderless > 0
+    is_full || misses_leader(node) || report.are_writes_stopped || report.totals.leaderless > 0
 }
