@@ -115,7 +115,13 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
                 }
                 removed => removed?,
             };
-            exit::print(format_args!("node {} was removed from the cluster\n", node_name(matches)))
+            exit::print(format_args!("node {} was removed from the cluster\n", node_name(matches)))?;
+            if call(matches, &["CLUSTER", "STATUS"]).is_ok_and(|status| has_only_voter(&status)) {
+                exit::warn(
+                    "only one voter is left, so writes are acknowledged without a second copy; see `corering cluster`",
+                );
+            }
+            Ok(())
         }
         Some((name @ ("grow" | "split" | "balance" | "backup"), matches)) => super::cluster_groups::run(name, matches),
         Some(("alone", matches)) => {
@@ -279,6 +285,10 @@ fn leader(status: &Value) -> Option<&Value> {
 /// In older releases only the leader replies, and the reply has no `answered_by`.
 fn is_from_leader(status: &Value) -> bool {
     leader(status).is_some_and(|leader| [leader, &Value::Null].contains(&field(status, "answered_by")))
+}
+
+fn has_only_voter(status: &Value) -> bool {
+    leader(status).is_some() && items(status, "nodes").iter().all(|node| text(field(node, "does")) != "votes")
 }
 
 fn is_unreachable(status: &Value, number: &Value) -> bool {

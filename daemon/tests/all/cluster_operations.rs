@@ -65,6 +65,17 @@ fn a_removal_that_would_lose_the_quorum_is_refused() {
 }
 
 #[test]
+fn a_removal_that_leaves_one_voter_warns() {
+    let cluster = Cluster::new(&["--failover", "2000"]);
+    cluster.move_leader_to(0);
+    for (node, warns) in [("2", false), ("1", true)] {
+        let output = corering(&["cluster", "remove", node, "--port", &cluster.port(0).to_string()]);
+        let has_warning = String::from_utf8_lossy(&output.stderr).contains("only one voter is left");
+        assert!(output.status.success() && has_warning == warns, "{output:?}");
+    }
+}
+
+#[test]
 fn a_removed_node_logs_its_removal_and_exits() {
     let mut cluster = Cluster::new(&[]);
     let removed = 1 + cluster.leader() % 2;
