@@ -415,6 +415,9 @@ fn users_can_be_defined_in_settings_and_passwords_are_never_shown() {
     for request in ["CONFIG GET *", "SLOWLOG GET -1", "ACL LIST", "ACL LOG", "INFO everything", "CLIENT LIST"] {
         output.push_str(&String::from_utf8_lossy(&client.call_raw(&request.split(' ').collect::<Vec<_>>())));
     }
+    for selector in ["(>third)", "(+get <third)", "(>third"] {
+        output.push_str(&client.text(&format!("ACL SETUSER bob {selector}")));
+    }
     output.push_str(&server.diagnostics());
     for password in ["sesame", "word\r\n", "fourth", "third"] {
         assert!(!output.contains(password), "{password} is exposed");

@@ -147,6 +147,12 @@ fn write_selector(reply: &mut Reply<'_>, selector: &Selector) {
     }
 }
 
+/// Cuts a selector off before a password that was put into it by mistake. Clients log their errors.
+fn without_password(rule: &[u8]) -> &[u8] {
+    let sign = rule.windows(2).position(|pair| matches!(pair, [b'(' | b' ', b'>' | b'<']));
+    sign.map_or(rule, |at| &rule[..at + 2])
+}
+
 fn setuser<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         let name = request.arg(2);
@@ -154,12 +160,21 @@ fn setuser<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a
             return Err(CommandError::fixed("ERR Usernames can't contain spaces or null characters"));
         }
         let rules = acl::merge_selectors(request.skip(3).iter()).map_err(|open| {
-            error_from_parts(&[b"ERR Unmatched parenthesis in acl selector starting at '", open, b"'."])
+            error_from_parts(&[
+                b"ERR Unmatched parenthesis in acl selector starting at '",
+                without_password(open),
+                b"'.",
+            ])
         })?;
         change_users(session, request, |users| {
             users.set(name, &rules).map_err(|bad| {
                 let reason = bad.error.to_string();
-                error_from_parts(&[b"ERR Error in ACL SETUSER modifier '", &bad.rule, b"': ", reason.as_bytes()])
+                error_from_parts(&[
+                    b"ERR Error in ACL SETUSER modifier '",
+                    without_password(&bad.rule),
+                    b"': ",
+                    reason.as_bytes(),
+                ])
             })
         })
         .await?;
