@@ -382,9 +382,12 @@ fn write_engine(engine: &Engine, text: &mut Exposition) {
         ("corering_table_bytes", GAUGE, "Size of the SSTables on disk.", |s| s.table_bytes),
         ("corering_unpacked_bytes", GAUGE, "Memory used by decompressed blocks.", |s| s.unpacked_bytes),
         ("corering_table_runs", GAUGE, "Sorted runs that a read may have to search.", |s| s.runs),
-        ("corering_damaged_blocks", GAUGE, "Corrupt SSTable blocks found; their keys return errors.", |s| {
-            s.damaged_blocks
-        }),
+        (
+            "corering_damaged_blocks",
+            GAUGE,
+            "Corrupt or unreadable SSTable blocks found; their keys return errors.",
+            |s| s.damaged_blocks,
+        ),
         ("corering_waiting_writes", GAUGE, "Writes waiting for the disk.", |s| s.waiting),
     ];
     for (name, kind, help, value_of) in rows {

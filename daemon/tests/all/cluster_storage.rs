@@ -106,19 +106,44 @@ fn files_in(dir: &Path) -> Vec<PathBuf> {
     entries.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
 }
 
-#[test]
-fn a_replica_with_a_corrupt_table_is_rebuilt_from_a_healthy_one() {
-    const KEYS: usize = 20;
-    const LEN: usize = 100_000;
-    // The other nodes get these keys as tables.
+/// The other nodes get the keys as tables. Also returns the largest table of node 1, which is stopped.
+fn with_keys_in_tables(keys: usize, len: usize) -> (Cluster, PathBuf) {
     let mut cluster = Cluster::bootstrap_after(&[], |cluster| {
         let mut client = Client::connect(cluster.port(0));
-        (0..KEYS).for_each(|n| drop(client.call(&[b"SET".to_vec(), format!("key:{n}").into_bytes(), value(n, LEN)])));
+        (0..keys).for_each(|n| drop(client.call(&[b"SET".to_vec(), format!("key:{n}").into_bytes(), value(n, len)])));
     });
     cluster.stop(1);
     let tables =
         files_in(&cluster.dir(1)).into_iter().filter(|path| path.extension().is_some_and(|end| end == "table"));
-    let (table, offset) = (tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap(), LEN / 2);
+    let table = tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+    (cluster, table)
+}
+
+#[test]
+fn a_leader_that_cannot_read_a_table_hands_over_and_is_rebuilt() {
+    const KEYS: usize = 20;
+    const LEN: usize = 100_000;
+    let (mut cluster, table) = with_keys_in_tables(KEYS, LEN);
+    cluster.start(1, &[]);
+    let has_failed_read = |cluster: &Cluster| log(cluster, 1).contains("an SSTable cannot be read");
+    transfer_leadership(&cluster, 1);
+    let file = std::fs::File::options().write(true).open(&table).unwrap();
+    file.set_len(file.metadata().unwrap().len() / 2).unwrap();
+    until("node 1 has read the table, and the keys are readable", || {
+        // A busy machine may have caused a failover.
+        if !has_failed_read(&cluster) {
+            let _ = cluster.run(&["cluster", "lead", "1"]);
+        }
+        (0..KEYS).all(|n| has_value(&cluster, n, LEN)) && has_failed_read(&cluster)
+    });
+    until("node 1 gets a snapshot", || log(&cluster, 1).matches("joined the cluster").count() == 2);
+}
+
+#[test]
+fn a_replica_with_a_corrupt_table_is_rebuilt_from_a_healthy_one() {
+    const KEYS: usize = 20;
+    const LEN: usize = 100_000;
+    let ((mut cluster, table), offset) = (with_keys_in_tables(KEYS, LEN), LEN / 2);
     let mut bytes = std::fs::read(&table).unwrap();
     bytes[offset] ^= 4;
     std::fs::write(&table, bytes).unwrap();

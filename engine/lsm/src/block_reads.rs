@@ -16,7 +16,7 @@ use corering_base::prefetch::{CACHE_LINE, prefetch, prefetch_lines};
 use corering_format::block::{BlockRef, Entries};
 use corering_format::compressed::{CompressedBlock, DecompressedBlock, VerifiedBlock, is_compressed};
 use corering_format::table_index::BlockHandle;
-use corering_runtime::{BLOCK, OnMiss};
+use corering_runtime::{BLOCK, MappedFile as _, OnMiss};
 
 use super::file::{Table, byte_range};
 use super::merge::Direction;
@@ -195,6 +195,7 @@ impl Table {
                 (false, OnMiss::Fail) => return Err(self.miss(byte_range(handle))),
             };
             loaded.map_err(|error| self.read_error(handle.at, error))?;
+            self.note_read(handle.at);
             return self.verify_stored(self.stored_bytes(handle), handle, number);
         }
         // While memory is short, the copy may not come from the page cache.
@@ -216,10 +217,11 @@ impl Table {
             OnMiss::Wait => self.map.read(at, &mut stored).map(|()| true),
             OnMiss::Fail => self.map.try_read(at, &mut stored),
         };
-        match is_read.map_err(|error| self.read_error(handle.at, error))? {
-            true => Ok(stored),
-            false => Err(self.miss_of_copy(byte_range(handle))),
+        if !is_read.map_err(|error| self.read_error(handle.at, error))? {
+            return Err(self.miss_of_copy(byte_range(handle)));
         }
+        self.note_read(handle.at);
+        Ok(stored)
     }
 
     /// Verifies the bytes of a block, and decrypts and decompresses them if needed.
@@ -245,7 +247,9 @@ impl Table {
 
     #[cold]
     pub(super) fn read_error(&self, at: u64, error: io::Error) -> Error {
-        Error::io_at("read", self.path(), at, error)
+        let error = Error::io_at("read", self.path(), at, error);
+        self.note_failed_read(at, &error);
+        error
     }
 
     /// The file's bytes from the start of a block.

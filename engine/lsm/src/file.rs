@@ -5,6 +5,7 @@
 //! Does not: load the index and the bloom filter (`sections.rs`), search them (`index_lookup.rs`),
 //! or read blocks (`block_reads.rs`).
 
+use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -25,7 +26,9 @@ use super::block_cache::BlockCache;
 pub use super::block_reads::ReadPurpose;
 use super::sections::Sections;
 pub use corering_base::layout::table_name as file_name;
-use corering_runtime::{File, LogScope, Mapping};
+use corering_runtime::{File, LogScope, MappedFile, Mapping};
+
+const READABLE: u64 = u64::MAX;
 
 /// The identity that a table is expected to have when it is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -69,10 +72,29 @@ pub struct TableFile {
     pub(super) checked: Box<[AtomicU64]>,
     /// One bit per block, set once it was found damaged. A lock would not be safe after a fork.
     damaged: Box<[AtomicU64]>,
+    /// The offset of a read that has failed and not succeeded since, or [`READABLE`]. The disk may
+    /// recover, so its keys do not count as lost.
+    unreadable_at: AtomicU64,
     /// Damage is found and logged on the readers' threads.
     log: LogScope,
     /// Consecutive sampled lookups that passed the bloom filter.
     pub(super) hit_streak: AtomicU8,
+}
+
+impl MappedFile for TableFile {
+    fn note_failed_read(&self, at: u64, error: &Error) {
+        let is_of_disk =
+            |kind| !matches!(kind, ErrorKind::OutOfMemory | ErrorKind::Interrupted | ErrorKind::WouldBlock);
+        if matches!(error, Error::Io { source, .. } if is_of_disk(source.kind()))
+            && self.unreadable_at.compare_exchange(READABLE, at, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+        {
+            // A read through the mapping would raise SIGBUS.
+            self.checked.iter().for_each(|word| word.store(0, Ordering::Relaxed));
+            self.log.run(
+                || tracing::error!(%error, "an SSTable cannot be read: the disk fails, or the file was cut short"),
+            );
+        }
+    }
 }
 
 impl Table {
@@ -115,6 +137,7 @@ impl Table {
             fingerprint: footer_fingerprint(&bytes),
             checked: bitmap(),
             damaged: bitmap(),
+            unreadable_at: AtomicU64::new(READABLE),
             log: LogScope::current(),
             hit_streak: AtomicU8::new(0),
         };
@@ -221,6 +244,17 @@ impl Table {
         let bit = 1 << (number % 64);
         if self.damaged.get(number / 64).is_some_and(|word| word.fetch_or(bit, Ordering::Relaxed) & bit == 0) {
             self.log.run(|| tracing::error!(%error, "{effect}"));
+        }
+    }
+
+    /// Whether a read has failed, and no later read of the same bytes has succeeded.
+    pub fn is_unreadable(&self) -> bool {
+        self.unreadable_at.load(Ordering::Relaxed) != READABLE
+    }
+
+    pub(super) fn note_read(&self, at: u64) {
+        if self.unreadable_at.load(Ordering::Relaxed) == at {
+            self.unreadable_at.store(READABLE, Ordering::Relaxed);
         }
     }
 

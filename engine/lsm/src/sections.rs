@@ -108,6 +108,7 @@ impl Table {
             Err(error @ Error::Corrupt { .. }) if !self.is_gap() => self.rebuild_sections(error),
             loaded => loaded,
         }?;
+        self.note_read(self.footer().index.start);
         Ok(self.sections.get_or_init(|| loaded))
     }
 
@@ -194,7 +195,7 @@ impl Table {
         self.map.fetch_ahead(index.start..bloom.end);
         let read = |purpose, range: &Range<usize>| {
             let mut stored = vec![0; range.len()];
-            self.map.read(range.start, &mut stored).map_err(|error| self.read_error(range.start as u64, error))?;
+            self.map.read(range.start, &mut stored).map_err(|error| self.read_error(footer.index.start, error))?;
             let Some(decryptor) = &self.decryptor else { return Ok(stored) };
             let plain = decryptor.decrypt(purpose, &[], &stored);
             plain.ok_or_else(|| Error::corrupt(self.path(), range.start as u64, NOT_AUTHENTIC))

@@ -310,9 +310,9 @@ impl TableSet {
         self.totals.tables
     }
 
-    /// Blocks that were found damaged so far.
+    /// Blocks that were found damaged so far. A table that cannot be read counts as one, at least.
     pub fn damaged_blocks(&self) -> u64 {
-        self.tables().map(|table| table.damaged_blocks()).sum()
+        self.tables().map(|table| table.damaged_blocks().max(table.is_unreadable().into())).sum()
     }
 
     pub fn max_ts(&self) -> CommitTs {

@@ -39,6 +39,12 @@ impl OnMiss {
     }
 }
 
+/// The owner of a mapped file.
+pub trait MappedFile: Send + Sync {
+    /// The load of the [`ColdRange`] that starts at `at` has failed.
+    fn note_failed_read(&self, at: u64, error: &Error);
+}
+
 /// Bytes of a mapped file that a read needs, and that are not in memory.
 #[derive(Clone)]
 pub struct ColdRange {
@@ -48,17 +54,17 @@ pub struct ColdRange {
     /// The reader copies the bytes, so they need not be in the mapping.
     is_copied: bool,
     /// Keeps the file from being truncated.
-    owner: Arc<dyn Send + Sync>,
+    owner: Arc<dyn MappedFile>,
 }
 
 impl ColdRange {
     /// The error of a read that needs this range of the file at `path`.
-    pub fn error(path: &Path, map: &Mapping, range: Range<usize>, owner: Arc<dyn Send + Sync>) -> Error {
+    pub fn error(path: &Path, map: &Mapping, range: Range<usize>, owner: Arc<dyn MappedFile>) -> Error {
         ColdRange { path: path.into(), map: Arc::clone(map), range, is_copied: false, owner }.into_error()
     }
 
     /// The same for a miss of [`Mapped::try_read`](crate::Mapped::try_read).
-    pub fn error_of_copy(path: &Path, map: &Mapping, range: Range<usize>, owner: Arc<dyn Send + Sync>) -> Error {
+    pub fn error_of_copy(path: &Path, map: &Mapping, range: Range<usize>, owner: Arc<dyn MappedFile>) -> Error {
         ColdRange { path: path.into(), map: Arc::clone(map), range, is_copied: true, owner }.into_error()
     }
 
@@ -101,8 +107,9 @@ impl ColdRange {
             map.begin_fetch(range.clone());
             let at = range.start as u64;
             return Box::pin(async move {
-                let (loaded, _owner) = off_core(executor, move || (map.load_blocking(range), owner)).await;
-                loaded.map_err(|error| Error::io_at("read", &*path, at, error))
+                let (loaded, owner) = off_core(executor, move || (map.load_blocking(range), owner)).await;
+                let loaded = loaded.map_err(|error| Error::io_at("read", &*path, at, error));
+                loaded.inspect_err(|error| owner.note_failed_read(at, error))
             });
         };
         let mut at = range.start;
@@ -113,7 +120,8 @@ impl ColdRange {
         Box::pin(async move {
             loop {
                 let done = reading.await;
-                done.result.map_err(|error| Error::io_at("read", file.path(), at as u64, error))?;
+                let loaded = done.result.map_err(|error| Error::io_at("read", file.path(), at as u64, error));
+                loaded.inspect_err(|error| owner.note_failed_read(range.start as u64, error))?;
                 at += CHUNK_LEN;
                 if at >= range.end {
                     map.note_loaded(range.clone());

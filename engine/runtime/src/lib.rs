@@ -52,7 +52,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 pub use buffer::{AlignedBuf, IoBuf, SharedRegion, SlotBuf};
-pub use cold_reads::{ColdRange, LOADS_MAX, OnMiss, read_without_blocking};
+pub use cold_reads::{ColdRange, LOADS_MAX, MappedFile, OnMiss, read_without_blocking};
 pub use inline_executor::InlineExecutor;
 pub use io_backend::RingUse;
 pub use log_scope::LogScope;

@@ -37,9 +37,9 @@ const FLUSH_RETRY_NS: u64 = 1_000_000_000;
 /// How long a bulk load waits for space. A promotion and a close wait too, so a replica then stops.
 const LOAD_WAIT_NS: u64 = 20 * FLUSH_RETRY_NS;
 
-/// The first table in which a damaged block was found.
+/// The first table in which a damaged block was found, or that cannot be read.
 pub fn damage_in(tables: &TableSet) -> Option<Error> {
-    let table = tables.tables().find(|table| table.damaged_blocks() > 0)?;
+    let table = tables.tables().find(|table| table.damaged_blocks() > 0 || table.is_unreadable())?;
     let unreadable = || Error::corrupt(table.path(), 0, "a block of this table cannot be read");
     Some(if table.is_gap() { table.lost_keys_error() } else { unreadable() })
 }

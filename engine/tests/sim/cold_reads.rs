@@ -78,6 +78,7 @@ fn a_failing_disk_fails_a_cold_read_and_nothing_else() {
         for key in [30, 31] {
             assert!(matches!(client.get_in_order(KS, vec![key], UNSYNCED).await, Err(Error::Io { op: "read", .. })));
         }
+        assert!(client.table_damage().is_some(), "a replica must be rebuilt while this lasts");
         sim.set_faults(Faults::default());
         for key in [30, 31] {
             assert_eq!(client.get(KS, &[key]).unwrap().unwrap().bytes, value(key));

@@ -398,6 +398,14 @@ mod tests {
         (0..map.len() / BLOCK).filter(|block| sys::is_resident(&map[block * BLOCK..(block + 1) * BLOCK])).collect()
     }
 
+    struct NoOwner;
+
+    impl crate::MappedFile for NoOwner {
+        fn note_failed_read(&self, _: u64, error: &corering_base::error::Error) {
+            panic!("{error}");
+        }
+    }
+
     #[test]
     fn a_read_reads_around_until_an_eviction_is_observed() {
         for keeps_file in [true, false] {
@@ -433,7 +441,7 @@ mod tests {
         }
         pressure.record_eviction();
         let load = |range: &Range<usize>| {
-            let miss = crate::ColdRange::error_of_copy(&path, &(mapped.clone() as _), range.clone(), Arc::new(()));
+            let miss = crate::ColdRange::error_of_copy(&path, &(mapped.clone() as _), range.clone(), Arc::new(NoOwner));
             let executor = crate::InlineExecutor;
             futures_lite::future::block_on(crate::ColdRange::of(&miss).unwrap().load(&executor)).unwrap();
         };
