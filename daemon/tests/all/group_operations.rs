@@ -231,6 +231,8 @@ fn a_node_that_has_just_died_is_removed_and_one_that_is_elected_while_it_stops_c
         assert!(!reply.contains("drain it first") && !reply.contains("add one first"), "{reply}");
         cluster.roles().len() == 2
     });
+    let refusal = cluster.run(&["cluster", "remove", &follower.to_string()]).unwrap_err();
+    assert!(refusal.contains("would stop") && !refusal.contains("or stop node"), "{refusal}");
 
     // A client that does not read its reply delays the follower's stop.
     let mut slow = std::net::TcpStream::connect(("127.0.0.1", cluster.port(follower))).unwrap();

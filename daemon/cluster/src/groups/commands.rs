@@ -302,6 +302,11 @@ pub(crate) fn check_removal(node: &Node, member: &Member, working: &[ReplicaId])
             (true, Some((silent, _))) => format!(
                 "no node can take the replicas of node {leaving} while node {silent} is unresponsive or has a faulty disk"
             ),
+            (true, None) if check_quorums(node, leaving, working).is_err() => {
+                format!(
+                    "no node can take the replicas of node {leaving}, and writes would stop without it: add one first"
+                )
+            }
             (true, None) => format!(
                 "no node can take the replicas of node {leaving}: add one first, or stop node {leaving} to remove it with its replicas"
             ),
