@@ -181,6 +181,14 @@ impl Error {
         if let Error::Corrupt { path, offset, .. } = self { Error::corrupt(path, offset, what) } else { self }
     }
 
+    /// Returns whether the disk failed to read a file, or the file was shorter than expected.
+    #[doc(hidden)]
+    pub fn is_failed_read(&self) -> bool {
+        use io::ErrorKind::{Interrupted, OutOfMemory, WouldBlock};
+        let Error::Io { op: "read" | "read back", source, .. } = self else { return false };
+        !matches!(source.kind(), OutOfMemory | Interrupted | WouldBlock)
+    }
+
     /// Returns whether the call had no effect and may succeed if it is repeated later.
     pub fn is_retryable(&self) -> bool {
         match self {

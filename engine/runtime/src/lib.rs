@@ -33,6 +33,7 @@ mod log_scope;
 pub mod messages;
 pub mod net;
 pub mod peers;
+mod pending_reads;
 #[cfg(test)]
 mod tests;
 mod threads;
@@ -56,6 +57,7 @@ pub use cold_reads::{ColdRange, LOADS_MAX, MappedFile, OnMiss, read_without_bloc
 pub use inline_executor::InlineExecutor;
 pub use io_backend::RingUse;
 pub use log_scope::LogScope;
+pub use pending_reads::{PendingRead, PendingReads};
 pub use uring::DiskFacts;
 
 use corering_base::canary::{Canary, planted};
@@ -323,6 +325,10 @@ pub trait Fs: Send + Sync {
     /// The number of sampled point reads that had to wait for the disk.
     fn read_misses(&self) -> u64 {
         0
+    }
+    /// The reads of this tree's files that wait for the disk. Page faults are not among them.
+    fn pending_reads(&self) -> Option<Arc<PendingReads>> {
+        None
     }
     /// The tree's root as a user would name it, for messages.
     fn root(&self) -> PathBuf;

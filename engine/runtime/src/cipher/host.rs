@@ -75,6 +75,7 @@ impl Fs for WithCipher<dyn Fs> {
     forward! {
         fn space() -> Option<DiskSpace>;
         fn read_misses() -> u64;
+        fn pending_reads() -> Option<Arc<crate::PendingReads>>;
         fn root() -> PathBuf;
         fn create_dir(path: &Path) -> io::Result<()>;
         fn list(path: &Path) -> io::Result<Vec<String>>;

@@ -1,5 +1,6 @@
 //! The [`Executor`] implementation for a shard thread.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -13,6 +14,8 @@ use crate::net::Net;
 use crate::uring::{DiskProfile, FileOp, Op, Reactor, TimerOp, WriteModeChooser};
 use crate::{BlockingJob, CoreUsage, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
 
+const READ_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
 pub struct ShardExecutor {
     pub tasks: Tasks,
     pub reactor: Reactor,
@@ -20,11 +23,25 @@ pub struct ShardExecutor {
     pub write_mode: WriteModeChooser,
     pub background: Rc<BackgroundWeight>,
     pub blocking_threads: Rc<BlockingThreads>,
+    pub is_checking_reads: Rc<Cell<bool>>,
 }
 
 impl ShardExecutor {
     pub fn into_shared(self) -> Rc<dyn Executor> {
         Rc::new(self)
+    }
+
+    /// Counts slow reads as [pending](crate::PendingReads), until none is in flight. A read that counted
+    /// from its start would seem to hang whenever the thread is too busy to reap it.
+    fn start_checking_reads(&self) {
+        let (reactor, is_checking) = (self.reactor.clone(), Rc::clone(&self.is_checking_reads));
+        let check = async move {
+            while is_checking.get() {
+                reactor.start(Op::Timer(TimerOp::new(READ_CHECK_INTERVAL))).await;
+                is_checking.set(reactor.check_reads());
+            }
+        };
+        self.spawn(TaskClass::Foreground, Box::pin(check));
     }
 }
 
@@ -52,6 +69,9 @@ impl Executor for ShardExecutor {
     fn io(&self, file: &Arc<dyn File>, op: IoOp) -> LocalFuture<'static, IoDone> {
         match FileOp::new(file, op, self.disk.ring_sync()) {
             Ok(op) => {
+                if op.is_unfinished_read() && !self.is_checking_reads.replace(true) {
+                    self.start_checking_reads();
+                }
                 let handle = self.reactor.start(Op::File(op));
                 Box::pin(async move {
                     match handle.await {

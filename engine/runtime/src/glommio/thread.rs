@@ -203,6 +203,7 @@ fn spawn_main_task<T: 'static>(
         write_mode: WriteModeChooser::new(idle_time),
         background,
         blocking_threads: Rc::clone(&blocking_threads),
+        is_checking_reads: Rc::default(),
     }
     .into_shared();
     let main = async move {

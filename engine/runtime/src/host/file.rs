@@ -17,7 +17,7 @@ use rustix::fs::StatxFlags;
 use super::map::{self, MemoryPressure};
 use super::map_lock::MapTag;
 use super::sys;
-use crate::{Allocation, BLOCK, File, Mapping};
+use crate::{Allocation, BLOCK, File, Mapping, PendingRead};
 
 /// The maximum size of one transfer. The kernel's own limit is just below 2 GiB.
 pub const TRANSFER_BYTES_MAX: usize = 1 << 30;
@@ -55,6 +55,10 @@ impl HostFile {
 
     pub fn is_direct(&self) -> bool {
         self.direct
+    }
+
+    pub fn begin_read(&self) -> PendingRead {
+        self.memory_pressure.pending_reads.begin()
     }
 
     /// The same file, even if it was removed, for a mapping's direct reads.
@@ -148,7 +152,7 @@ impl File for HostFile {
     }
 
     fn read_blocking(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
-        let mut got = 0;
+        let (mut got, _pending) = (0, self.begin_read());
         while got < buf.len() {
             match self.file.read_at(&mut buf[got..], offset + got as u64) {
                 Ok(n) => {

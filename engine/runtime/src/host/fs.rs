@@ -180,6 +180,10 @@ impl Fs for HostFs {
         self.memory_pressure.read_misses()
     }
 
+    fn pending_reads(&self) -> Option<Arc<crate::PendingReads>> {
+        Some(Arc::clone(&self.memory_pressure.pending_reads))
+    }
+
     fn space(&self) -> Option<DiskSpace> {
         let found = rustix::fs::fstatvfs(&self.dir).ok()?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);

@@ -20,20 +20,22 @@ use memmap2::{Advice, Mmap};
 use super::direct_reads::{DIRECT_LEN_MAX, DirectReads, Extent};
 use super::file::HostFile;
 use super::sys;
-use crate::{AlignedBuf, BLOCK, DirectRead, File as _, IoBuf, Mapped, OnMiss, short_read_error};
+use crate::{AlignedBuf, BLOCK, DirectRead, File as _, IoBuf, Mapped, OnMiss, PendingReads, short_read_error};
 
 /// The read-around window: one block per bit of a word. Twice and half this size were both slower
 /// where fresh memory is expensive.
 const WINDOW_BYTES: usize = u32::BITS as usize * BLOCK;
 /// The number of fetches for which memory pressure is assumed after an eviction is observed.
 const PRESSURE_FETCHES: u32 = 1 << 16;
+/// A long range is loaded in steps of this size, so that none looks like a read that hangs.
+const POPULATE_STEP: usize = 1 << 20;
 /// Mappings leave all but this fraction of the descriptors to the rest of the process.
 const DESCRIPTORS_DIVISOR: u64 = 4;
 /// Under a limit below the first number, they take at most the second.
 pub const DESCRIPTORS_AMPLE: u64 = 1 << 16;
 const DESCRIPTORS_FEW: u64 = 256;
 
-/// An estimate of page cache pressure.
+/// An estimate of page cache pressure, and the other state that the reads of a tree share.
 #[derive(Default)]
 pub struct MemoryPressure {
     /// The number of further fetches that assume memory is short.
@@ -44,6 +46,7 @@ pub struct MemoryPressure {
     memory: AtomicU64,
     mappings_created: AtomicU64,
     direct_reads: OnceLock<DirectReads>,
+    pub(super) pending_reads: Arc<PendingReads>,
 }
 
 impl MemoryPressure {
@@ -184,6 +187,21 @@ impl MappedFile {
         Ok(())
     }
 
+    fn populate_in_steps(&self, range: Range<usize>, before: impl Fn(&Mmap, Range<usize>)) -> io::Result<()> {
+        let Some(map) = self.map_containing(&range) else { return Ok(()) };
+        for step in split(range.clone(), POPULATE_STEP) {
+            let _pending = self.memory_pressure.pending_reads.begin();
+            before(map, step.clone());
+            populate(map, step)?;
+        }
+        self.mark_fetched(&range, window_and_bit(&range).1);
+        let end = if range.end == map.len() { self.fetched.len() } else { range.end / WINDOW_BYTES };
+        for window in range.start.div_ceil(WINDOW_BYTES)..end {
+            self.fetched[window].store(u32::MAX, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
     /// Marks `blocks` of the window in which the range starts.
     fn mark_fetched(&self, range: &Range<usize>, blocks: u32) {
         let fetched = &self.fetched[window_and_bit(range).0];
@@ -299,35 +317,34 @@ impl Mapped for MappedFile {
     }
 
     fn load_blocking(&self, range: Range<usize>) -> io::Result<()> {
-        let Some(map) = self.map_containing(&range) else { return Ok(()) };
-        // Issue large requests first. The kernel then waits for each page and maps it.
-        advise_will_need(map, range.clone());
-        self.populate(range)
+        // Issue large requests first, or each page would be one. The kernel cuts a hint short at the
+        // disk's readahead size, which may be as small as a window.
+        self.populate_in_steps(range, |map, step| split(step, WINDOW_BYTES).for_each(|it| advise_will_need(map, it)))
     }
 
     fn populate(&self, range: Range<usize>) -> io::Result<()> {
-        let Some(map) = self.map_containing(&range) else { return Ok(()) };
-        match map.advise_range(Advice::PopulateRead, range.start, range.len()) {
-            // Linux before 5.14 lacks `MADV_POPULATE_READ`. Touching each page also waits for it.
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                map[range.clone()].iter().step_by(BLOCK).for_each(|byte| _ = std::hint::black_box(*byte));
-            }
-            // The kernel reports what would have been a signal as a bad address.
-            Err(error) if error.raw_os_error() == Some(libc::EFAULT) => {
-                return Err(io::Error::from_raw_os_error(libc::EIO));
-            }
-            loaded => loaded?,
-        }
-        self.mark_fetched(&range, window_and_bit(&range).1);
-        let end = if range.end == map.len() { self.fetched.len() } else { range.end / WINDOW_BYTES };
-        for window in range.start.div_ceil(WINDOW_BYTES)..end {
-            self.fetched[window].store(u32::MAX, Ordering::Relaxed);
-        }
-        Ok(())
+        self.populate_in_steps(range, |_, _| {})
     }
 
     fn is_short_of_memory(&self) -> bool {
         self.memory_pressure.is_active()
+    }
+}
+
+fn split(range: Range<usize>, len: usize) -> impl Iterator<Item = Range<usize>> {
+    range.clone().step_by(len).map(move |start| start..range.end.min(start + len))
+}
+
+fn populate(map: &Mmap, range: Range<usize>) -> io::Result<()> {
+    match map.advise_range(Advice::PopulateRead, range.start, range.len()) {
+        // Linux before 5.14 lacks `MADV_POPULATE_READ`. Touching each page also waits for it.
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+            map[range].iter().step_by(BLOCK).for_each(|byte| _ = std::hint::black_box(*byte));
+            Ok(())
+        }
+        // The kernel reports what would have been a signal as a bad address.
+        Err(error) if error.raw_os_error() == Some(libc::EFAULT) => Err(io::Error::from_raw_os_error(libc::EIO)),
+        loaded => loaded,
     }
 }
 

@@ -6,7 +6,6 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::rc::Rc;
 use std::sync::Arc;
 
 use socket2::Socket;
@@ -19,7 +18,7 @@ use crate::uring::{NetOp, Op, OpHandle, Reactor};
 
 pub struct Listener {
     reactor: Reactor,
-    socket: Rc<Socket>,
+    socket: Arc<Socket>,
     address: Address,
     tcp: Option<TcpOptions>,
     accept_lock: LocalMutex,
@@ -33,7 +32,7 @@ impl Listener {
         reactor.register_socket(&bound.socket, true);
         Listener {
             reactor,
-            socket: Rc::new(bound.socket),
+            socket: Arc::new(bound.socket),
             address: bound.address,
             tcp: bound.tcp,
             accept_lock: LocalMutex::default(),

@@ -25,7 +25,7 @@ use socket2::{SockAddr, Socket, TcpKeepalive};
 pub use bound::{BoundSocket, listener};
 pub use connect::{allow_stalls, connect, tune};
 pub use listener::Listener;
-pub use stream::{DetachedStream, Stream};
+pub use stream::{DetachedStream, ShutdownHandle, Stream};
 
 use super::uring::Reactor;
 

@@ -10,7 +10,7 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
 use std::net::Shutdown;
-use std::rc::Rc;
+use std::sync::{Arc, Weak};
 use std::task::{Poll, ready};
 
 use socket2::Socket;
@@ -29,7 +29,7 @@ const MULTISHOT_THRESHOLD: u32 = 4;
 
 pub struct Stream {
     reactor: Reactor,
-    socket: Rc<Socket>,
+    socket: Arc<Socket>,
     local: Address,
     peer: Address,
     receive_lock: LocalMutex,
@@ -47,9 +47,19 @@ pub struct Stream {
 
 /// A connection that is moving between threads.
 pub struct DetachedStream {
-    socket: Socket,
+    socket: Arc<Socket>,
     local: Address,
     peer: Address,
+}
+
+/// Shuts a connection down from any thread, even while its own is blocked. It does not keep it open.
+pub struct ShutdownHandle(Weak<Socket>);
+
+impl ShutdownHandle {
+    /// Like [`Stream::shutdown`].
+    pub fn shutdown(&self) {
+        self.0.upgrade().inspect(|socket| drop(socket.shutdown(Shutdown::Both)));
+    }
 }
 
 /// Waits for the operation in flight and applies `take` to it. Returns `None` if there is none.
@@ -74,14 +84,14 @@ impl Stream {
     pub(super) fn new(reactor: Reactor, socket: Socket) -> io::Result<Stream> {
         let (local, peer) =
             (Address::from_sock_addr(&socket.local_addr()?), Address::from_sock_addr(&socket.peer_addr()?));
-        Ok(Stream::attach(reactor, DetachedStream { socket, local, peer }))
+        Ok(Stream::attach(reactor, DetachedStream { socket: Arc::new(socket), local, peer }))
     }
 
     pub(super) fn attach(reactor: Reactor, detached: DetachedStream) -> Stream {
         reactor.register_socket(&detached.socket, false);
         Stream {
             reactor,
-            socket: Rc::new(detached.socket),
+            socket: detached.socket,
             local: detached.local,
             peer: detached.peer,
             receive_lock: LocalMutex::default(),
@@ -97,7 +107,7 @@ impl Stream {
     /// Whether no operation is in flight and no received bytes are unread.
     pub fn is_idle(&self) -> bool {
         // An operation holds a reference to the socket until it completes.
-        Rc::strong_count(&self.socket) == 1
+        Arc::strong_count(&self.socket) == 1
             && self.receive.borrow().is_none()
             && self.send.borrow().is_none()
             && self.left_over.borrow().is_empty()
@@ -110,7 +120,6 @@ impl Stream {
             return None;
         }
         let Stream { reactor, socket, local, peer, .. } = self;
-        let socket = Rc::into_inner(socket)?;
         reactor.deregister_socket(&socket);
         Some(DetachedStream { socket, local, peer })
     }
@@ -277,6 +286,10 @@ impl Stream {
     /// Shuts down the write side. The peer reads to end of stream and may still send.
     pub fn finish(&self) -> io::Result<()> {
         self.socket.shutdown(Shutdown::Write)
+    }
+
+    pub fn shutdown_handle(&self) -> ShutdownHandle {
+        ShutdownHandle(Arc::downgrade(&self.socket))
     }
 
     /// Shuts down both sides: a pending receive returns zero bytes, and a send fails.

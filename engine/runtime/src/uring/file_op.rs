@@ -11,7 +11,7 @@ use super::disk::RingSync;
 use super::request::{LinkedRequests, Request, RequestPart};
 use crate::host::{HostFile, TRANSFER_BYTES_MAX, read_hit_eof, zero_write_error};
 use crate::threads::execute_request;
-use crate::{File, IoBuf, IoDone, IoOp};
+use crate::{File, IoBuf, IoDone, IoOp, PendingRead};
 
 /// The maximum number of retries after a transient error.
 const TRIES_MAX: u32 = 64;
@@ -42,7 +42,10 @@ pub struct FileOp {
     results: SubmissionResults,
     result: Option<io::Result<usize>>,
     /// Keeps `fd` open.
-    _file: Arc<dyn File>,
+    file: Arc<dyn File>,
+    was_checked: bool,
+    /// Set for a read that is slow.
+    pending: Option<PendingRead>,
 }
 
 impl FileOp {
@@ -68,8 +71,21 @@ impl FileOp {
             tries: 0,
             results: SubmissionResults::default(),
             result: None,
-            _file: Arc::clone(file),
+            file: Arc::clone(file),
+            was_checked: false,
+            pending: None,
         })
+    }
+
+    pub fn is_unfinished_read(&self) -> bool {
+        self.kind == FileOpKind::Read && self.result.is_none()
+    }
+
+    /// From the second call on, the read counts as pending.
+    pub fn check_read(&mut self) {
+        if std::mem::replace(&mut self.was_checked, true) && self.pending.is_none() {
+            self.pending = self.file.as_any().downcast_ref().map(HostFile::begin_read);
+        }
     }
 
     fn len(&self) -> usize {
@@ -109,6 +125,7 @@ impl FileOp {
     /// Called when all requests of a submission have completed. Returns whether there are more to
     /// submit.
     pub fn needs_resubmit(&mut self) -> bool {
+        self.pending = None;
         self.result = self.evaluate_results();
         self.result.is_none()
     }

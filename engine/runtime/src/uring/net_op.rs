@@ -8,7 +8,7 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::rc::Rc;
+use std::sync::Arc;
 
 use socket2::Socket;
 
@@ -47,34 +47,34 @@ enum NetOpKind {
 }
 
 pub struct NetOp {
-    socket: Rc<Socket>,
+    socket: Arc<Socket>,
     kind: NetOpKind,
     result: i32,
     failure: Option<io::Error>,
 }
 
 impl NetOp {
-    fn new(socket: &Rc<Socket>, kind: NetOpKind) -> NetOp {
-        NetOp { socket: Rc::clone(socket), kind, result: 0, failure: None }
+    fn new(socket: &Arc<Socket>, kind: NetOpKind) -> NetOp {
+        NetOp { socket: Arc::clone(socket), kind, result: 0, failure: None }
     }
 
-    pub fn accept(socket: &Rc<Socket>) -> NetOp {
+    pub fn accept(socket: &Arc<Socket>) -> NetOp {
         NetOp::new(socket, NetOpKind::Accept { accepted: None, must_wait: false })
     }
 
     /// Receives into the spare capacity of `buf`, which must not be zero.
     #[inline]
-    pub fn receive(socket: &Rc<Socket>, buf: Vec<u8>) -> NetOp {
+    pub fn receive(socket: &Arc<Socket>, buf: Vec<u8>) -> NetOp {
         assert!(buf.len() < buf.capacity(), "an empty receive would look like the end of the stream");
         NetOp::new(socket, NetOpKind::Receive { buf, received: 0 })
     }
 
     /// Receives continuously into the ring's provided buffers until stopped.
-    pub fn receive_multishot(socket: &Rc<Socket>) -> NetOp {
+    pub fn receive_multishot(socket: &Arc<Socket>) -> NetOp {
         NetOp::new(socket, NetOpKind::ReceiveMultishot { unread: Vec::new(), is_stopping: false })
     }
 
-    pub fn send(socket: &Rc<Socket>, buf: Vec<u8>) -> NetOp {
+    pub fn send(socket: &Arc<Socket>, buf: Vec<u8>) -> NetOp {
         NetOp::new(socket, NetOpKind::Send { buf, sent: 0 })
     }
 

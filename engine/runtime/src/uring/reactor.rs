@@ -114,6 +114,20 @@ impl Reactor {
         OpHandle { reactor: self.clone(), key: Some(key) }
     }
 
+    /// Calls `FileOp::check_read` for each read in flight. Returns whether there are any.
+    pub fn check_reads(&self) -> bool {
+        let mut has_reads = false;
+        for (_, slot) in &mut self.state.borrow_mut().slots {
+            if let Op::File(op) = &mut slot.op
+                && op.is_unfinished_read()
+            {
+                op.check_read();
+                has_reads = true;
+            }
+        }
+        has_reads
+    }
+
     /// Whether the kernel reports support for all commonly used io_uring opcodes.
     pub fn supports_common_opcodes(&self) -> bool {
         match &self.state.borrow().backend {
