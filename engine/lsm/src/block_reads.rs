@@ -4,8 +4,8 @@
 //! and no eviction has been observed since. Every other read is a copy, which is verified each
 //! time, reports a failing disk as an error, and can fail instead of waiting ([`OnMiss`]). The
 //! exception is a block of [`IN_PLACE_LEN_MIN`] or more, which is loaded and then read in place.
-//! Does not: notice that the kernel has reloaded a verified block from a damaged disk, unless
-//! [`Table::verify_reads`] was called.
+//! Does not: notice that the kernel reloads a verified block from a disk that is damaged, fails or
+//! hangs, unless [`Table::verify_reads`] was called.
 
 use std::io;
 use std::ops::Range;
@@ -113,7 +113,10 @@ impl Table {
     pub(super) fn check_resident(&self, number: usize) -> Result<()> {
         self.sections(OnMiss::Fail)?;
         let Some(handle) = self.known_handle(number) else { return Ok(()) };
-        if self.is_in_memory(number) || self.map.is_resident(byte_range(handle)) {
+        if self.cache().peek(number).is_some()
+            || self.is_read_through_mapping(number)
+            || self.map.is_resident(byte_range(handle))
+        {
             return Ok(());
         }
         self.map.begin_fetch(byte_range(handle));
@@ -131,14 +134,19 @@ impl Table {
         self.is_checked(number) && !self.map.is_short_of_memory()
     }
 
+    #[inline(always)]
+    fn is_read_through_mapping(&self, number: usize) -> bool {
+        !self.verifies_reads() && self.is_mapped(number)
+    }
+
     /// Whether the block can be searched in the mapping.
     #[inline(always)]
     pub(super) fn is_in_place(&self, handle: BlockHandle, number: usize) -> bool {
-        !self.verifies_reads() && self.is_mapped(number) && !is_compressed(self.stored_bytes(handle))
+        self.is_read_through_mapping(number) && !is_compressed(self.stored_bytes(handle))
     }
 
-    /// From now on, uncompressed blocks are verified and copied as compressed ones are. A block that
-    /// is too large for that is verified at each read.
+    /// From now on, no block is believed resident: each is copied by a read call and verified. A block
+    /// that is too large for that is loaded and verified at each read.
     pub fn verify_reads(&self) {
         self.verifies_reads.store(true, Ordering::Relaxed);
     }
@@ -168,13 +176,8 @@ impl Table {
     /// Reads a block that is neither cached nor searchable in place.
     #[inline(never)]
     fn load_block(&self, handle: BlockHandle, number: usize, on_miss: OnMiss) -> Result<VerifiedBlock<'_>> {
-        if self.is_mapped(number) {
-            return Ok(match self.verify_stored(self.stored_bytes(handle), handle, number)? {
-                VerifiedBlock::InPlace(block) if !is_large(handle) => {
-                    VerifiedBlock::Owned(DecompressedBlock::copy_of(block))
-                }
-                block => block,
-            });
+        if self.is_read_through_mapping(number) {
+            return self.verify_stored(self.stored_bytes(handle), handle, number);
         }
         let was_short = self.map.is_short_of_memory();
         let block = self.read_block(handle, number, on_miss);
@@ -249,7 +252,14 @@ impl Table {
     pub(super) fn read_error(&self, at: u64, error: io::Error) -> Error {
         let error = Error::io_at("read", self.path(), at, error);
         self.note_failed_read(at, &error);
-        error
+        match &error {
+            Error::Io { source, .. }
+                if error.is_failed_read() && self.is_unreadable_damaged.load(Ordering::Relaxed) =>
+            {
+                Error::corrupt(self.path(), at, format!("the disk cannot read it: {source}"))
+            }
+            _ => error,
+        }
     }
 
     /// The file's bytes from the start of a block.
@@ -369,9 +379,8 @@ impl Table {
         if let Some(decompressed) = self.cache().peek(number) {
             return Some(decompressed.block());
         }
-        BlockRef::reopen_from_header(
-            self.map.get(byte_range(self.known_handle(number)?)).filter(|bytes| !is_compressed(bytes))?,
-        )
+        let stored = self.map.get(byte_range(self.known_handle(number)?)).filter(|_| !self.verifies_reads())?;
+        BlockRef::reopen_from_header(Some(stored).filter(|bytes| !is_compressed(bytes))?)
     }
 }
 

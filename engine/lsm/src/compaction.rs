@@ -250,8 +250,12 @@ async fn write_tables(sources: &[Source], run: &mut RunBuilder<'_>, retention: &
     let is_obsolete = |commit| drops_tombstones && retention.is_visible_to_all(commit);
     let obsolete = stored.tombstones.into_iter().map(|(commit, _)| commit).filter(|commit| is_obsolete(*commit));
     let mut output = RunOutput { dropped_tombstones: obsolete.max().unwrap_or_default(), ..RunOutput::default() };
+    let oldest_reader = retention.snapshots.first().copied().unwrap_or(CommitTs::MAX);
     for cursor in &mut cursors {
         cursor.skip_damaged_blocks();
+        if let Cursor::Run(cursor) = cursor {
+            cursor.skip_unreadable_if_deleted(&tombstones, oldest_reader);
+        }
         seek_after(cursor, start_after.as_ref())?;
     }
     let mut has_gaps = cursors.iter().any(|cursor| !cursor.gaps().is_empty());
@@ -342,12 +346,7 @@ async fn write_tables(sources: &[Source], run: &mut RunBuilder<'_>, retention: &
                 None => Some(gap),
             }
         };
-        // No reader misses the keys of a gap that range deletes cover completely.
-        let oldest_reader = retention.snapshots.first().copied().unwrap_or(CommitTs::MAX);
-        let is_needed = |gap: &Gap| {
-            let bounds = [&gap.lower, &gap.upper].map(|(keyspace, key)| (*keyspace, &key[..]));
-            !tombstones.deletes_all(bounds, gap.newest, oldest_reader)
-        };
+        let is_needed = |gap: &Gap| !gap.is_deleted(&tombstones, oldest_reader);
         output.gaps = coalesce_gaps(gaps.filter_map(part).filter(is_needed).collect());
     }
     Ok(output)

@@ -5,7 +5,6 @@
 //! Does not: load the index and the bloom filter (`sections.rs`), search them (`index_lookup.rs`),
 //! or read blocks (`block_reads.rs`).
 
-use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -67,6 +66,8 @@ pub struct TableFile {
     pub(super) outlives_file: AtomicBool,
     /// See [`Table::verify_reads`].
     pub(super) verifies_reads: AtomicBool,
+    /// See [`Table::treat_unreadable_as_damaged`].
+    pub(super) is_unreadable_damaged: AtomicBool,
     pub(super) decryptor: Option<Box<Decryptor>>,
     /// One bit per block, set while it is verified and was resident when it was last read.
     pub(super) checked: Box<[AtomicU64]>,
@@ -81,15 +82,20 @@ pub struct TableFile {
     pub(super) hit_streak: AtomicU8,
 }
 
+impl TableFile {
+    /// No block is read through the mapping before it has been verified again.
+    pub(super) fn forget_checked_blocks(&self) {
+        self.checked.iter().for_each(|word| word.store(0, Ordering::Relaxed));
+    }
+}
+
 impl MappedFile for TableFile {
     fn note_failed_read(&self, at: u64, error: &Error) {
-        let is_of_disk =
-            |kind| !matches!(kind, ErrorKind::OutOfMemory | ErrorKind::Interrupted | ErrorKind::WouldBlock);
-        if matches!(error, Error::Io { source, .. } if is_of_disk(source.kind()))
+        if error.is_failed_read()
             && self.unreadable_at.compare_exchange(READABLE, at, Ordering::Relaxed, Ordering::Relaxed).is_ok()
         {
             // A read through the mapping would raise SIGBUS.
-            self.checked.iter().for_each(|word| word.store(0, Ordering::Relaxed));
+            self.forget_checked_blocks();
             self.log.run(
                 || tracing::error!(%error, "an SSTable cannot be read: the disk fails, or the file was cut short"),
             );
@@ -130,6 +136,7 @@ impl Table {
             is_beyond_rebuild: AtomicBool::new(false),
             outlives_file: AtomicBool::new(false),
             verifies_reads: AtomicBool::new(false),
+            is_unreadable_damaged: AtomicBool::new(false),
             decryptor: decryptor.map(Box::new),
             path,
             map,
@@ -258,8 +265,18 @@ impl Table {
         }
     }
 
-    /// Takes over the damage that another handle of the same file has found.
+    /// From now on, a read that the disk fails returns [`Error::Corrupt`], so that its keys count as
+    /// lost. Only for a table that is copied: a compaction must not drop keys that may come back.
+    pub fn treat_unreadable_as_damaged(&self) {
+        self.is_unreadable_damaged.store(true, Ordering::Relaxed);
+    }
+
+    /// Takes over what another handle of the same file has found by reading all of it.
     pub fn adopt_damage(&self, other: &Table) {
+        self.unreadable_at.store(other.unreadable_at.load(Ordering::Relaxed), Ordering::Relaxed);
+        if self.is_unreadable() {
+            self.forget_checked_blocks();
+        }
         for ((damaged, checked), found) in self.damaged.iter().zip(&self.checked).zip(&other.damaged) {
             let found = found.load(Ordering::Relaxed);
             damaged.fetch_or(found, Ordering::Relaxed);

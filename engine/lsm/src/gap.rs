@@ -27,6 +27,7 @@ use super::file::{Table, TableIdentity};
 use super::lost_keys::lost_keys_of;
 use super::merge::Direction;
 use super::range::Range;
+use super::range_tombstones::RangeTombstones;
 use super::table_set::Run;
 use super::writer::write_parts;
 
@@ -93,15 +94,24 @@ impl Gap {
     /// The gap of an unreadable block, taken from the table's index. `None` if the block has only
     /// older versions of a key that starts in an earlier block.
     pub fn from_block(table: &Arc<Table>, number: usize) -> Result<Option<Gap>> {
+        let mut gap = Gap::of_all_versions(table, number)?;
+        if number > 0 {
+            gap.lower = successor(gap.lower);
+        }
+        Ok((gap.lower <= gap.upper).then_some(gap))
+    }
+
+    /// Also covers the last key of the block before, whose older versions may be in this one.
+    pub(super) fn of_all_versions(table: &Arc<Table>, number: usize) -> Result<Gap> {
         let last = |number| table.index_entry(number).map(|(_, (keyspace, key, _))| (keyspace, key.to_vec()));
         let meta = table.meta();
         let lower = match number.checked_sub(1) {
-            Some(before) => successor(last(before)?),
+            Some(before) => last(before)?,
             None => (meta.lower.keyspace, meta.lower.prefix().to_vec()),
         };
         let upper = last(number)?;
         let source = SourceTable(Some(Arc::clone(table)));
-        Ok((lower <= upper).then_some(Gap { lower, upper, newest: meta.max_ts, has_newest: true, source }))
+        Ok(Gap { lower, upper, newest: meta.max_ts, has_newest: true, source })
     }
 
     /// The gap of a key whose older versions are unreadable.
@@ -119,6 +129,12 @@ impl Gap {
     /// Whether range tombstones were lost. They share no block with other keys.
     pub fn has_range_tombstones(&self) -> bool {
         self.upper.0 == RANGE_TOMBSTONES
+    }
+
+    /// Whether no reader misses these keys, because range deletes cover all of them.
+    pub(super) fn is_deleted(&self, tombstones: &RangeTombstones, oldest_reader: CommitTs) -> bool {
+        let bounds = [&self.lower, &self.upper].map(|(keyspace, key)| (*keyspace, &key[..]));
+        tombstones.deletes_all(bounds, self.newest, oldest_reader)
     }
 
     /// Whether the key may be lost, so that older sources must not be used for it.

@@ -17,7 +17,7 @@ impl Table {
     /// Reads these bytes from disk and blocks until they are in memory.
     pub fn load_blocking(&self, bytes: Range<u64>) -> Result<()> {
         let loaded = self.map.load_blocking(bytes.start as usize..(bytes.end as usize).min(self.map.len()));
-        loaded.map_err(|error| Error::io_at("read back", self.path(), bytes.start, error))
+        loaded.map_err(|error| self.read_error(bytes.start, error))
     }
 
     /// Verifies the checksums of the blocks from `first` that end at or before byte `upto`. These

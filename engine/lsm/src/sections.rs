@@ -146,7 +146,7 @@ impl Table {
     /// Records that the file is missing, or damaged outside its blocks. It may wait for the disk.
     pub fn record_failed_reopen(&self, error: &Error) {
         // Its blocks may have changed too.
-        self.checked.iter().for_each(|word| word.store(0, Relaxed));
+        self.forget_checked_blocks();
         let has_blocks = self.map.read(self.data_len().saturating_sub(1) as usize, &mut [0]).is_ok();
         // A lookup in a truncated mapping would raise SIGBUS.
         let has_whole_file = || self.map.read(self.map.len() - 1, &mut [0]).is_ok();
@@ -204,7 +204,7 @@ impl Table {
             let (index, bloom) = (read(Purpose::Index, &index)?, read(Purpose::Filter, &bloom)?);
             return self.with_fences(Sections::in_memory(index, bloom, reservation));
         }
-        self.map.populate(index.start..bloom.end).map_err(|error| self.read_error(footer.index.start, error))?;
+        self.map.load_blocking(index.start..bloom.end).map_err(|error| self.read_error(footer.index.start, error))?;
         // Before the verification, so that they cannot include damage.
         let checksums = ChunkChecksums::new(&self.map, index.start..bloom.end);
         self.with_fences(Sections {

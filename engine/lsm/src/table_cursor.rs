@@ -18,6 +18,7 @@ use super::file::{ReadPurpose, Table};
 use super::gap::Gap;
 use super::merge::Direction;
 use super::position::{Position, RawSlice};
+use super::range_tombstones::RangeTombstones;
 use super::table_set::Run;
 
 /// The size of the first decode batch, small for short scans. It doubles with each batch.
@@ -81,6 +82,8 @@ pub struct RunCursor {
     seek_hint: Option<(usize, usize)>,
     /// Damaged blocks are skipped instead of reported as errors.
     skips_damage: bool,
+    /// See [`RunCursor::skip_unreadable_if_deleted`].
+    deleted: Option<Box<(RangeTombstones, CommitTs)>>,
     /// The key ranges skipped so far.
     gaps: Vec<Gap>,
     purpose: ReadPurpose,
@@ -102,6 +105,7 @@ impl RunCursor {
             direction: Direction::Forward,
             seek_hint: None,
             skips_damage: false,
+            deleted: None,
             gaps,
             purpose,
         }
@@ -111,6 +115,12 @@ impl RunCursor {
     /// each move.
     pub fn skip_damaged_blocks(&mut self) {
         self.skips_damage = true;
+    }
+
+    /// While damaged blocks are skipped, also skips one that the disk cannot read, if `tombstones` delete all
+    /// of it for the oldest reader. Other keys must not be lost, because a later read may succeed.
+    pub(super) fn skip_unreadable_if_deleted(&mut self, tombstones: &RangeTombstones, oldest_reader: CommitTs) {
+        self.deleted = Some(Box::new((tombstones.clone(), oldest_reader)));
     }
 
     /// The key ranges of the damaged blocks encountered so far.
@@ -183,7 +193,9 @@ impl RunCursor {
     ) -> Result<Option<(CursorBlock, usize)>> {
         let Some(mut at) = at.filter(|_| self.skips_damage) else { return Err(error) };
         loop {
-            let Error::Corrupt { .. } = error else { return Err(error) };
+            if !(matches!(error, Error::Corrupt { .. }) || error.is_failed_read() && self.is_deleted(at)) {
+                return Err(error);
+            }
             let gap = Gap::from_block(&self.run.tables()[at.0], at.1)?;
             self.gaps.extend(gap.filter(|gap| !self.gaps.contains(gap)));
             let Some(next) = self.adjacent_block(at, direction) else { return Ok(None) };
@@ -193,6 +205,12 @@ impl RunCursor {
                 found => return found,
             }
         }
+    }
+
+    fn is_deleted(&self, (table, block): (usize, usize)) -> bool {
+        let Some((tombstones, oldest_reader)) = self.deleted.as_deref() else { return false };
+        Gap::of_all_versions(&self.run.tables()[table], block)
+            .is_ok_and(|gap| gap.is_deleted(tombstones, *oldest_reader))
     }
 
     #[inline]

@@ -21,12 +21,18 @@ pub(super) struct BlockCaches {
     /// The clock hand: the index of the next table to visit.
     hand: Cell<usize>,
     verifies_reads: bool,
+    skips_unreadable: bool,
 }
 
 impl BlockCaches {
     pub fn new(options: &Options, shards: u16) -> BlockCaches {
         let budget = CacheBudget::new(options.block_cache_bytes(shards));
-        BlockCaches { budget: Arc::new(budget), hand: Cell::new(0), verifies_reads: options.verify_reads }
+        BlockCaches {
+            budget: Arc::new(budget),
+            hand: Cell::new(0),
+            verifies_reads: options.verify_reads,
+            skips_unreadable: options.skip_damaged_blocks && options.read_only,
+        }
     }
 
     pub fn budget(&self) -> Arc<CacheBudget> {
@@ -39,6 +45,9 @@ impl BlockCaches {
             table.cache().charge_to(&self.budget);
             if self.verifies_reads {
                 table.verify_reads();
+            }
+            if self.skips_unreadable {
+                table.treat_unreadable_as_damaged();
             }
         }
         Arc::new(tables)

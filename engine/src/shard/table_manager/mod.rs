@@ -348,8 +348,9 @@ impl TableManager {
         }
         self.backlog.wait_for_newer_compactions().await;
         let (tables, ring_version) = (self.tables(), self.serving().ring_version);
-        let picked =
-            compaction::pick_compaction(&tables, limits).or_else(|| pick_run_to_rewrite(&tables, ring_version));
+        let picked = pick_before_unreadable(&tables, limits)
+            .or_else(|| compaction::pick_compaction(&tables, limits))
+            .or_else(|| pick_run_to_rewrite(&tables, ring_version));
         drop(tables);
         let Some(job) = picked else {
             let collected = self.tidy_value_tables(executor, on_progress).await?;
@@ -516,6 +517,15 @@ impl Drop for ManifestUpdateGuard<'_> {
         let _ = manager.failed_sync.record::<()>(Err(Error::io("sync", path, cause)));
         manager.mirror_returned.notify_all();
     }
+}
+
+/// Compactions of an unreadable table will probably fail, so the runs that are newer come first.
+fn pick_before_unreadable(tables: &TableSet, limits: CompactionLimits) -> Option<CompactionJob> {
+    let runs = tables.runs();
+    let at = runs.iter().position(|run| run.tables().iter().any(|table| table.is_unreadable()))?;
+    let job = compaction::pick_compaction(&TableSet::new(runs[..at].to_vec()), CompactionLimits::default())?;
+    // Whoever has asked for a full compaction must learn of the failure.
+    (limits != CompactionLimits::FULL).then_some(CompactionJob { bottommost: false, ..job })
 }
 
 /// Picks a run that may hold keys that moved to another shard, or that has a table to replace.
