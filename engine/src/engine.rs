@@ -243,6 +243,12 @@ impl Engine {
         &self.inner.path
     }
 
+    /// The reads of the database's files that wait for the disk.
+    #[doc(hidden)]
+    pub fn pending_reads(&self) -> Option<Arc<corering_runtime::PendingReads>> {
+        self.inner.host.fs().pending_reads()
+    }
+
     /// Returns what recovery found and did when the database was opened.
     pub fn report(&self) -> &OpenReport {
         &self.inner.report

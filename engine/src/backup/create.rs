@@ -97,6 +97,7 @@ pub(super) async fn write_backup(
         report: BackupReport { at, wall_ms, ..BackupReport::default() },
         ring_version: superblock.ring_version,
         db_id: superblock.db_id,
+        skips_damage,
         next_files: shards.iter().map(|shard| next_file(&shard.tables.metas().concat())).collect(),
     };
     let mut written = Vec::new();
@@ -148,6 +149,7 @@ struct BackupWriter<'a> {
     report: BackupReport,
     ring_version: u64,
     db_id: u64,
+    skips_damage: bool,
     /// Per shard, the number of the next table that is written only for the backup. The database
     /// may later use the same number for another table; the fingerprint distinguishes them.
     next_files: Vec<u64>,
@@ -270,11 +272,16 @@ impl BackupWriter<'_> {
             Err(_) if table.needs_replacement() => return self.write(Content::of(table, all)?, rewrite).await,
             reopened => reopened?,
         };
-        match self.copier.check_unless_gap(&reopened).await {
+        if self.skips_damage {
+            reopened.treat_unreadable_as_damaged();
+        }
+        let checked = self.copier.check_unless_gap(&reopened).await;
+        // So that it is reported, and a replica is rebuilt.
+        table.adopt_damage(&reopened);
+        match checked {
             Err(error @ Error::Corrupt { .. }) => {
                 tracing::error!(%error, "a table of the database is damaged; the backup gets its intact blocks");
                 let written = self.write(Content::of(&reopened, all)?, rewrite).await;
-                // So that it is reported, and a replica is rebuilt.
                 table.adopt_damage(&reopened);
                 return written;
             }

@@ -15,7 +15,7 @@ use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
 use corering_lsm::sample::KeySampler;
 use corering_lsm::{KeyCount, KeyCounter};
-use corering_runtime::LocalFuture;
+use corering_runtime::{ColdRange, LocalFuture};
 use corering_txn::snapshots::RegisteredSnapshot;
 
 use super::{Client, ScanRange, Snapshot};
@@ -204,6 +204,17 @@ impl Counting {
             }
         }
         Ok(true)
+    }
+
+    /// The ranges of files for which the next key would wait first.
+    #[doc(hidden)]
+    pub fn cold_ranges(&self) -> Vec<ColdRange> {
+        if let Some(scan) = &self.scan {
+            return scan.cold_ranges_of_step();
+        }
+        let (shard, keyspace) = if self.keyspace == self.keyspaces { (1, 0) } else { (0, self.keyspace) };
+        let runs = self.states.get(shard).into_iter().flat_map(|(_, state)| state.tables.runs());
+        Range::all(Keyspace(keyspace), Direction::Forward).cold_ranges_of_start(runs)
     }
 
     /// Starts the next keyspace, possibly on the next shard. Returns false if there is none.

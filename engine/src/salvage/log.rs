@@ -21,12 +21,13 @@ use corering_format::record::{OpRef, RecordRef, SINGLE_SHARD, encode, encoded_le
 use corering_format::segment::{DecodedSegmentHeader, SEGMENT_HEADER_LEN};
 use corering_format::{frame, segment};
 use corering_lsm::Memtable;
-use corering_runtime::{BLOCK, Mapping, OpenMode};
+use corering_runtime::{BLOCK, Mapping};
 use corering_wal::encryption::plain_frames;
 use corering_wal::journal_file::JournalContents;
 use corering_wal::log_buffer::{find_slots, open_log_buffer};
 use corering_wal::{LogIdentity, SegmentDir, segment_marker};
 
+use super::readable::map_readable;
 use super::{Losses, SourceDb};
 use crate::shard::replay::Replay;
 
@@ -161,7 +162,8 @@ fn find_batches(
         let path = dir.join(&name);
         let full_path = source_db.fs.root().join(&path);
         (losses.progress)(&full_path);
-        let bytes = match source_db.fs.open(&path, OpenMode::Read).and_then(|file| file.map()) {
+        let list = |at, error| losses.add(&full_path, at, format!("the disk cannot read this page: {error}"));
+        let bytes = match map_readable(&*source_db.fs, &path, list) {
             Ok(bytes) => bytes,
             Err(error) => {
                 losses.add(full_path, 0, format!("cannot be read: {error}"));

@@ -11,6 +11,7 @@ mod catalog;
 mod convert;
 mod log;
 mod marker;
+mod readable;
 mod tables;
 mod target;
 

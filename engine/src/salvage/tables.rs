@@ -18,8 +18,9 @@ use corering_lsm::gap::{Gap, SourceTable, write_gap};
 use corering_lsm::table_set::{Run, open_table};
 use corering_lsm::writer::TableWriter;
 use corering_runtime::cipher::Cipher;
-use corering_runtime::{Fs, Mapping, OpenMode};
+use corering_runtime::{BLOCK, Fs, Mapping, OpenMode};
 
+use super::readable::map_readable;
 use super::target::Target;
 use super::{Key, Losses, SourceDb};
 use crate::backup::{backup_table_path, open_backup_table};
@@ -148,6 +149,7 @@ async fn intact_part(
     (losses.progress)(&full_path);
     let error = match opened {
         Ok(table) => {
+            table.treat_unreadable_as_damaged();
             for number in 0..table.block_count() {
                 let Err((offset, error)) = table.check_block(number) else { continue };
                 // The merge finds out which large values were still needed.
@@ -162,8 +164,8 @@ async fn intact_part(
         Err(error) => error,
     };
     losses.add_error(error, &full_path);
-    let bytes = fs.open(path, OpenMode::Read).and_then(|file| file.map());
-    let intact = bytes
+    // The blocks of unreadable pages become gaps.
+    let intact = map_readable(&**fs, path, |_, _| {})
         .map(|bytes| IntactBlocks::find(&bytes, identity, meta, fs.cipher()))
         .unwrap_or_else(|_| IntactBlocks::all_lost(meta));
     let mut gaps = Vec::new();
@@ -203,6 +205,7 @@ pub fn any_db_id(fs: &Arc<dyn Fs>, shard: ShardId) -> Option<u64> {
 
 fn writer_of(fs: &Arc<dyn Fs>, table: &Path) -> Option<u64> {
     let bytes = fs.open(table, OpenMode::Read).and_then(|file| file.map()).ok()?;
+    bytes.load_blocking(0..bytes.len().min(BLOCK)).ok()?;
     BlockRef::owner(&bytes).map(|(db_id, _)| db_id)
 }
 

@@ -44,12 +44,14 @@ pub fn damage_in(tables: &TableSet) -> Option<Error> {
     Some(if table.is_gap() { table.lost_keys_error() } else { unreadable() })
 }
 
-/// Whether the error says that a table or a manifest is damaged or missing, which a snapshot from
-/// another replica repairs.
+/// Whether the error says that a table or a manifest is damaged, unreadable or missing, which a
+/// snapshot from another replica repairs.
 pub fn is_table_damage(error: &Error) -> bool {
     let path = match error {
         Error::Corrupt { path, .. } => path,
-        Error::Io { path, source, .. } if source.kind() == std::io::ErrorKind::NotFound => path,
+        Error::Io { path, source, .. } if source.kind() == std::io::ErrorKind::NotFound || error.is_failed_read() => {
+            path
+        }
         _ => return false,
     };
     path.extension().is_some_and(|extension| extension == "table")
