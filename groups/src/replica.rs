@@ -89,6 +89,7 @@ impl LocalReplica {
         disk_probe: Arc<DiskProbe>,
     ) -> Result<(Arc<LocalReplica>, RaftTasks)> {
         let (raft, tasks) = RaftNode::load(&host, Arc::clone(&peers), options)?;
+        disk_probe.watch_reads(&*host.fs());
         raft.use_disk_probe(Arc::clone(&disk_probe));
         let raft = Arc::new(raft);
         // The tables of a quarantined replica are not opened, and may be unreadable.

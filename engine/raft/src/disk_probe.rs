@@ -1,4 +1,5 @@
 //! Finds a faulty disk while no Raft log is being written: each second, it makes a small durable write and creates a file.
+//! It then waits for the reads that were pending at its start, because one sector can hang while the others work.
 //!
 //! A log may be idle just because the disk hangs: a leader that waits for its superblock proposes nothing.
 //! And a log that can no longer get a file still takes entries until its segment ends.
@@ -9,17 +10,18 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use corering_base::event::Event;
 use corering_base::layout::ENTRIES_DIR;
 use corering_runtime::{
-    AlignedBuf, BLOCK, Executor, File, Fs, Host, IoBuf, IoOp, OpenMode, TaskClass, run_blocking_via,
+    AlignedBuf, BLOCK, Executor, File, Fs, Host, IoBuf, IoOp, OpenMode, PendingReads, TaskClass, run_blocking_via,
 };
 use parking_lot::Mutex;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+const READ_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A disk is faulty if no probe succeeds for this long. If shared storage stops, the probes of all nodes
 /// have then waited for at least half as long, so none seems much faster.
 const FAULTY_AFTER_NS: u64 = 2_000_000_000;
@@ -29,6 +31,8 @@ const FAULTY_AFTER_NS: u64 = 2_000_000_000;
 pub struct DiskProbe {
     state: Mutex<ProbeState>,
     requested: Arc<Event>,
+    /// Of each replica's directory.
+    reads: Mutex<Vec<Weak<PendingReads>>>,
 }
 
 /// The number of probes that had begun at the time of a [`DiskProbe::request`].
@@ -42,6 +46,7 @@ struct ProbeState {
     /// Why the last probe failed.
     error: Option<String>,
     has_new_failure: bool,
+    awaits_read: bool,
     begun: u64,
     /// The value of `begun` during the last successful probe.
     succeeded: u64,
@@ -59,12 +64,25 @@ impl DiskProbe {
                 futures_lite::future::or(writer.sleep(INTERVAL), requested.wait()).await;
                 let Some(probe) = probe.upgrade() else { return };
                 probe.begin(clock.monotonic_ns());
+                let reads = Vec::from_iter(probe.reads.lock().iter().filter_map(Weak::upgrade));
+                reads.iter().for_each(|reads| reads.start_generation());
                 let error = write_and_create(&*writer, &fs, &mut file).await.err();
+                while reads.iter().any(|reads| reads.has_older()) {
+                    probe.state.lock().awaits_read = true;
+                    writer.sleep(READ_POLL_INTERVAL).await;
+                }
                 let is_full = || fs.space().is_some_and(|space| space.free < full_below);
                 probe.finish(error.filter(|error| !(is_no_space(error) && is_full())));
             }
         };
         executor.spawn(TaskClass::Foreground, Box::pin(run));
+    }
+
+    /// Includes the reads of a replica's directory, for as long as that is in use.
+    pub fn watch_reads(&self, fs: &dyn Fs) {
+        let mut reads = self.reads.lock();
+        reads.retain(|reads| reads.strong_count() > 0);
+        reads.extend(fs.pending_reads().as_ref().map(Arc::downgrade));
     }
 
     pub(crate) fn begin(&self, now: u64) {
@@ -75,6 +93,7 @@ impl DiskProbe {
 
     pub(crate) fn finish(&self, error: Option<io::Error>) {
         let mut state = self.state.lock();
+        state.awaits_read = false;
         state.started_at = state.started_at.filter(|_| error.is_some());
         state.succeeded = if error.is_none() { state.begun } else { state.succeeded };
         state.has_new_failure |= error.as_ref().is_some_and(|error| !is_no_space(error));
@@ -112,7 +131,9 @@ impl DiskProbe {
 
     /// The cause, if the disk is faulty at the monotonic time `now`.
     pub fn fault(&self, now: u64) -> Option<String> {
-        self.is_faulty(now).then(|| self.state.lock().error.clone().unwrap_or_else(|| "it hangs".to_owned()))
+        let state = self.is_faulty(now).then(|| self.state.lock())?;
+        let hang = if state.awaits_read { "a read hangs" } else { "it hangs" };
+        Some(state.error.as_deref().unwrap_or(hang).to_owned())
     }
 }
 
