@@ -264,6 +264,7 @@ impl Groups {
         let (node, (leader, _)) = self.own_node().zip(self.leader_of(group)).ok_or(CallError::Unavailable)?;
         let id = self.new_replica_id();
         let mut stream = self.open_stream(&**executor, leader, self.call(&**executor, group, Call::Snapshot).await?);
+        stream.sender_leads = Some(group);
         let (host, member) = (self.create_directory(group)?, Member { id, node, is_voter: false, metadata: [].into() });
         let received = receive_snapshot(&host, executor, member, &mut stream, transfer).await?;
         received.join_with(self.cluster_of(group), self.root.raft.algorithm())?;

@@ -14,9 +14,9 @@ use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::{Executor, LocalFuture};
 use parking_lot::Mutex;
 
-use crate::Groups;
 use crate::frames::{Message, StreamEvent};
 use crate::tasks::timeout;
+use crate::{GroupId, Groups};
 
 pub(crate) type Streams = Mutex<BTreeMap<u64, Arc<Endpoint>>>;
 
@@ -41,13 +41,15 @@ pub(crate) struct Stream<'a> {
     peer: NodeId,
     id: u64,
     endpoint: Arc<Endpoint>,
+    /// The stream fails once another node leads this group. A sender whose disk hangs would never close it.
+    pub sender_leads: Option<GroupId>,
 }
 
 impl Groups {
     /// An id must never be opened again: the new end and the old other end would wait for each other.
     pub(crate) fn open_stream<'a>(&'a self, executor: &'a dyn Executor, peer: NodeId, id: u64) -> Stream<'a> {
         let endpoint = Arc::clone(self.streams.lock().entry(id).or_default());
-        Stream { groups: self, executor, peer, id, endpoint }
+        Stream { groups: self, executor, peer, id, endpoint, sender_leads: None }
     }
 
     pub(crate) fn on_stream_event(&self, from: NodeId, id: u64, event: StreamEvent) {
@@ -98,7 +100,9 @@ impl Stream<'_> {
             if let Some(outcome) = timeout(self.executor, pause, outcome).await {
                 return outcome;
             }
-            if !self.groups.is_reporting(&self.groups.view.lock(), self.peer) {
+            let leader = self.sender_leads.and_then(|group| self.groups.leader_of(group));
+            let is_deposed = leader.is_some_and(|(leader, _)| leader != self.peer);
+            if is_deposed || !self.groups.is_reporting(&self.groups.view.lock(), self.peer) {
                 return Err(io::ErrorKind::TimedOut.into());
             }
             self.post(reminder.clone());

@@ -7,7 +7,7 @@
 //! the engine [closed](Node::notify_engine_closed).
 
 use std::collections::{HashMap, HashSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Shutdown, SocketAddr};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak, mpsc};
@@ -103,6 +103,8 @@ pub struct Node {
     /// The local addresses of the relay's connections to the leader.
     pub relayed: Mutex<HashSet<String>>,
     pub link_handler: std::sync::OnceLock<super::forwarding::LinkHandler>,
+    /// Runs on the monitor's thread, which no disk blocks.
+    pub on_monitor_tick: std::sync::OnceLock<super::monitor::TickHandler>,
     pub(super) control: ControlSender,
     /// For joining nodes, if the cluster is encrypted.
     pub(super) keyring: Option<Keyring>,
@@ -238,6 +240,7 @@ impl Node {
             drains_lock: Mutex::default(),
             relayed: Mutex::default(),
             link_handler: Default::default(),
+            on_monitor_tick: Default::default(),
             control: own_control,
             keyring,
             offers: Mutex::default(),
@@ -315,6 +318,7 @@ impl Node {
     ) -> Result<(), Error> {
         let group = Arc::clone(&self.root_group) as Arc<dyn RaftGroup>;
         let (sender, receiver) = mpsc::sync_channel(1);
+        let mut socket = stream.sock.try_clone().ok();
         let thread = self.machine.start_thread("corering-give", move |executor| {
             Box::pin(async move {
                 let result = send_snapshot(&client, &group, &executor, &mut FramedChunks(stream), &transfer).await;
@@ -322,7 +326,17 @@ impl Node {
             })
         })?;
         thread.started()?;
-        let result = receiver.recv().unwrap_or(Err(Error::Closed));
+        let result = loop {
+            match receiver.recv_timeout(self.failover) {
+                Err(mpsc::RecvTimeoutError::Timeout) => {}
+                result => break result.unwrap_or(Err(Error::Closed)),
+            }
+            // The transfer's read may hang, and the other node must then ask the new leader.
+            let status = self.root_group.status();
+            let is_stuck = self.groups.disk_fault().is_some() && status.leader != Some(status.id);
+            socket.take_if(|_| is_stuck).inspect(|socket| drop(socket.shutdown(Shutdown::Both)));
+        };
+        drop(socket);
         match &result {
             Ok(copy) => tracing::info!(%copy, "a node has joined"),
             Err(error) => tracing::warn!(%error, "snapshot transfer failed; the joining node will retry"),

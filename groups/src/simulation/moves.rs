@@ -2,7 +2,9 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::Arc;
 
+use corering_engine::runtime::chunks::ChunkStream as _;
 use corering_engine::runtime::peers::NodeId;
 use corering_simulator::{CrashKind, Link, Phase};
 
@@ -11,6 +13,7 @@ use super::for_each_seed;
 use super::splits::{check_keys, check_replicas_on, crash_at_points, write_keys};
 use crate::GroupId;
 use crate::frames::{Call, Frame, Message, StreamEvent};
+use crate::tasks::timeout;
 
 fn replica_counts(cluster: &Cluster) -> Vec<usize> {
     (0..5).map(|node| cluster.view().replica_count(NodeId(node))).collect()
@@ -85,6 +88,28 @@ fn leaders_move_without_a_pause_when_a_node_is_drained_and_resumed_again() {
     for_each_seed(0..2, |seed| {
         with_cluster(seed, 3, Link::RELIABLE, |config| config.groups_per_node = 1, drain_and_resume)
     });
+}
+
+#[test]
+fn a_receiver_waits_for_a_silent_sender_only_while_that_leads() {
+    let receive = async |cluster: Rc<Cluster>| {
+        let (leader, executor) = (cluster.view().groups[&GroupId(0)].leader.unwrap(), &*cluster.executor);
+        let [follower, receiver] = [1, 2].map(|offset| NodeId((leader.0 + offset) % 3));
+        for (id, sender) in [(1, leader), (2, follower)] {
+            let [from, to] = [sender, receiver].map(|node| Arc::clone(&cluster.nodes.borrow()[&node]));
+            let (_silent, mut stream) =
+                (from.open_stream(executor, receiver, id), to.open_stream(executor, sender, id));
+            stream.sender_leads = Some(GroupId(0));
+            let has_failed = timeout(executor, 10 * FAILOVER, stream.receive()).await.is_some();
+            assert_eq!(has_failed, sender != leader);
+        }
+    };
+    let run = |cluster: &Rc<Cluster>| {
+        cluster.split_into(1);
+        cluster.settle();
+        cluster.block_on(receive);
+    };
+    for_each_seed(0..2, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| {}, run));
 }
 
 /// The seed selects the target, the source or the leader, and the kind of crash.
