@@ -18,15 +18,10 @@ use corering_engine::raft::{FeatureLevel, Member, Members, RaftGroup as _, RaftS
 use corering_engine::runtime::peers::NodeId;
 
 use super::node::Node;
-use super::node_info::{NodeInfo, is_drained, may_vote};
+use super::node_info::{NodeInfo, is_drained, may_vote, with_info};
 use super::protocol::Refusal;
 use super::tls::Fingerprint;
 use super::{health, leadership_transfer, members};
-
-fn with_info(member: &Member, change: impl FnOnce(NodeInfo) -> NodeInfo) -> Member {
-    let metadata = NodeInfo::from_member(member).map(|info| change(info).to_bytes().into());
-    Member { metadata: metadata.unwrap_or_else(|| member.metadata.clone()), ..member.clone() }
-}
 
 fn with_drained(member: &Member, is_drained: bool) -> Member {
     with_info(member, |info| NodeInfo { is_drained, drained_run: None, ..info })

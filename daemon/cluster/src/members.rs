@@ -11,7 +11,7 @@ use corering_groups::UNRESPONSIVE_AFTER;
 
 use super::health;
 use super::node::Node;
-use super::node_info::NodeInfo;
+use super::node_info::{NodeInfo, with_info};
 use super::protocol::Refusal;
 use super::tls::Fingerprint;
 
@@ -232,12 +232,13 @@ pub fn update_node_info(group: &dyn RaftGroup, info: &NodeInfo, run: Option<u64>
 
 /// A drain of the announcing process is newer than the announcement, and stays.
 fn with_announced(member: &Member, info: &NodeInfo, run: Option<u64>) -> Member {
-    let Some(before) = NodeInfo::from_member(member).filter(|before| before.key == info.key) else {
+    if NodeInfo::from_member(member).is_none_or(|before| before.key != info.key) {
         return member.clone();
-    };
-    let drained_run = before.drained_run.filter(|drained| Some(*drained) == run);
-    let after = NodeInfo { is_drained: drained_run.is_some(), drained_run, ..info.clone() };
-    Member { metadata: after.to_bytes().into(), ..member.clone() }
+    }
+    with_info(member, |before| {
+        let drained_run = before.drained_run.filter(|drained| Some(*drained) == run);
+        NodeInfo { is_drained: drained_run.is_some(), drained_run, ..info.clone() }
+    })
 }
 
 pub(crate) fn redis_node_id(id: ReplicaId) -> String {

@@ -25,6 +25,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const USERS_LAG: Duration = Duration::from_millis(1500);
 const SLOW_VOTERS: &str = "all nodes respond, so elections may be timing out: look for overloaded machines or slow disks, or raise the setting failover";
 
+pub type TickHandler = Box<dyn Fn(&Node) + Send + Sync>;
+
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ProblemKind {
     Unreachable,
@@ -123,6 +125,7 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
             let status = monitor.node.root_group.status();
             // This notes where the log ends, by which a later report judges the replicas.
             monitor.node.root.unready(&status);
+            monitor.node.on_monitor_tick.get().inspect(|handle| handle(&monitor.node));
             monitor.start_checks(&status);
             monitor.log_members(&status);
             monitor.log_problems(&status);

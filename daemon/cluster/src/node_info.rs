@@ -75,6 +75,11 @@ pub fn may_vote(member: &Member) -> bool {
     NodeInfo::from_member(member).is_none_or(|info| !info.is_reader)
 }
 
+pub(crate) fn with_info(member: &Member, change: impl FnOnce(NodeInfo) -> NodeInfo) -> Member {
+    let metadata = NodeInfo::from_member(member).map(|info| change(info).to_bytes().into());
+    Member { metadata: metadata.unwrap_or_else(|| member.metadata.clone()), ..member.clone() }
+}
+
 /// Formats `host:port`, with brackets around an IPv6 host.
 pub fn format_address(host: &str, port: u16) -> String {
     if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }

@@ -75,7 +75,7 @@ fn of_root_group(node: &Node, status: &mut RaftStatus, transfers: Vec<TransferRe
         unready: numbers(&health.discounted),
         unreachable: numbers(&findings.unreachable),
         faulty_disks: numbers(&findings.faulty_disks),
-        warnings: problems.into_values().chain(warnings(node, &health)).collect(),
+        warnings: problems.into_values().chain(warnings(node, &health, &findings)).collect(),
         transfers,
         ..ClusterReport::default()
     };
@@ -120,23 +120,23 @@ fn describe_nodes(status: &RaftStatus, health: &RootHealth) -> Vec<NodeReport> {
     nodes
 }
 
-fn warnings(node: &Node, health: &RootHealth) -> Vec<String> {
+fn warnings(node: &Node, health: &RootHealth, findings: &Findings) -> Vec<String> {
     let slow = |number| format!("node {number} is more than {UNRESPONSIVE_AFTER:?} behind in storing its log");
     let mut all = Vec::from_iter(health.slow.iter().map(slow));
     for Member { node, .. } in &health.damaged {
         all.push(format!("node {node} has a damaged table, and only a healthy leader can rebuild it; see its log"));
     }
-    let in_data_groups = damaged_replicas(node).into_iter().map(|(number, _)| number);
-    let damaged = Vec::from_iter(health.damaged.iter().map(|member| member.node).chain(in_data_groups));
-    let waiting = [("a repair waits", damaged), ("a full node keeps its vote", full_voters(node))];
     let members = node.groups.members();
     let is_listed_as_drained = |number: &NodeId| members.iter().any(|it| it.node == *number && is_drained(it));
     for drained in node.root.monitor.stopping().into_iter().filter(is_listed_as_drained) {
+        let in_data_groups = damaged_replicas(node).into_iter().map(|(number, _)| number);
+        let damaged = Vec::from_iter(health.damaged.iter().map(|member| member.node).chain(in_data_groups));
+        let waiting = [("a repair waits", damaged), ("a full node keeps its vote", full_voters(node))];
         for (what, _) in waiting.iter().filter(|(_, nodes)| nodes.iter().any(|it| *it != drained)) {
             all.push(format!("{what} if its quorum needs the drained node {drained}: restart or `resume` that node"));
         }
     }
-    all.extend(nodes_shutting_down(node).iter().map(|number| format!("node {number} is shutting down")));
+    all.extend(findings.shutting_down.iter().map(|number| format!("node {number} is shutting down")));
     all.extend(unequal_peer_settings(node));
     // With several groups, the broken links of all nodes are listed with those.
     for (one, other) in health.broken_links.iter().filter(|_| !node.groups.is_grown()) {
@@ -155,8 +155,17 @@ fn describe_stopped_writes(status: &RaftStatus, unready: &[(ReplicaId, Unready)]
     let voters = || status.members.iter().filter(|member| member.is_voter);
     let is_storing = |voter: &&Member| unready.iter().all(|(id, why)| *id != voter.id || *why == Unready::Damaged);
     let (storing, all) = (voters().filter(is_storing).count(), voters().count());
+    // Its reads may hang, or it may refuse only new files.
+    let may_store = |voter: &&Member| {
+        unready.iter().all(|(id, why)| *id != voter.id || matches!(why, Unready::Damaged | Unready::FaultyDisk))
+    };
+    let unless =
+        if 2 * voters().filter(may_store).count() > all { ", unless a faulty disk still takes them" } else { "" };
     (status.leader == Some(status.id) && 2 * storing <= all).then(|| {
-        format!("writes have stopped: they need {} of the {all} voters, but only {storing} can store them", all / 2 + 1)
+        let quorum = all / 2 + 1;
+        format!(
+            "writes have stopped{unless}: they need {quorum} of the {all} voters, but only {storing} can be relied on"
+        )
     })
 }
 

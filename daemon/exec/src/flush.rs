@@ -40,7 +40,7 @@ pub async fn run<F: Future<Output = ()>>(
     let client = &ctx.client().failing_at_damaged_blocks();
     match (Sweep { client, databases: databases(keyspace), options, yield_now }).run().await {
         // Only a range delete reaches the keys of a damaged block, and is sure to fit on a full disk.
-        Err(Error::Corrupt { .. } | Error::NoSpace { .. }) => {
+        Err(error) if hides_keys(&error) || matches!(error, Error::NoSpace { .. }) => {
             client.run_over(Keys::All, Vec::new(), options, move |tx| delete_ranges(tx, databases(keyspace))).await?;
         }
         swept => swept?,
@@ -52,6 +52,10 @@ pub async fn run<F: Future<Output = ()>>(
         ctx.services.expiries.clear(keyspace);
     }
     Ok(())
+}
+
+fn hides_keys(error: &Error) -> bool {
+    matches!(error, Error::Corrupt { .. }) || error.is_failed_read()
 }
 
 fn databases(keyspace: Option<Keyspace>) -> Range<u16> {
@@ -75,7 +79,7 @@ fn delete_each(tx: &mut Tx<'_>, databases: Range<u16>) -> Result<(), Error> {
             true
         });
         match scanned {
-            Err(Error::Corrupt { .. }) => tx.delete_range(ScanRange::all(keyspace))?,
+            Err(error) if hides_keys(&error) => tx.delete_range(ScanRange::all(keyspace))?,
             scanned => scanned?,
         }
     }

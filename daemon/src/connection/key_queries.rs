@@ -4,6 +4,7 @@
 //! the engine updates the counts on each write.
 
 use corering_engine::KeyCount;
+use corering_engine::runtime::ColdRange;
 use corering_exec::cell::Response;
 use corering_exec::config::DATABASES;
 use corering_exec::errors::CommandError;
@@ -25,12 +26,18 @@ impl Session {
     pub async fn count_all_keys(&self) -> Result<Option<Vec<KeyCount>>, CommandError> {
         let Some(mut counting) = self.client().count_keys(DATABASES)? else { return Ok(None) };
         loop {
-            match counting.pass(ENTRIES_PER_YIELD) {
-                Ok(true) => self.yield_now().await,
-                Ok(false) => return self.exact_key_counts().await,
-                Err(corering_engine::Error::Corrupt { .. }) => return Ok(None),
-                Err(error) => return Err(error.into()),
+            for _ in 0..ENTRIES_PER_YIELD {
+                if !counting.cold_ranges().is_empty() {
+                    Box::pin(ColdRange::load_missing(&*self.server.executor, || counting.cold_ranges())).await?;
+                }
+                match counting.pass(1) {
+                    Ok(true) => {}
+                    Ok(false) => return self.exact_key_counts().await,
+                    Err(corering_engine::Error::Corrupt { .. }) => return Ok(None),
+                    Err(error) => return Err(error.into()),
+                }
             }
+            self.yield_now().await;
         }
     }
 

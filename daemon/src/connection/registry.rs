@@ -5,11 +5,12 @@
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use corering_acl::{DEFAULT_USER, LivePermissions};
 use corering_cluster::notifier::Notifier;
+use corering_engine::runtime::net::ShutdownHandle;
 use corering_engine::{Keyspace, ShardId};
 use corering_exec::blocked_clients::Waiter;
 use corering_resp::Protocol;
@@ -97,6 +98,7 @@ pub struct ClientInfo {
     /// Out-of-band messages for the client.
     pub mailbox: Mailbox,
     pub rights: LivePermissions,
+    pub socket: OnceLock<ShutdownHandle>,
 }
 
 const NO_COMMAND: u32 = u32::MAX;
@@ -447,6 +449,7 @@ impl Registry {
             queued_bytes: AtomicUsize::new(0),
             mailbox: Mailbox::default(),
             rights: LivePermissions::default(),
+            socket: OnceLock::new(),
         })
     }
 
@@ -479,6 +482,17 @@ impl Registry {
     pub fn kill(&self, info: &ClientInfo) {
         info.kill();
         self.wake_thread(ShardId(info.thread.load(Ordering::Relaxed)));
+    }
+
+    /// Kills the connections of threads that cannot close them, and shuts their sockets down. Returns their number.
+    pub fn disconnect_from(&self, is_blocked: impl Fn(ShardId) -> bool) -> usize {
+        let mut clients = self.all();
+        clients.retain(|info| is_blocked(ShardId(info.thread.load(Ordering::Relaxed))));
+        for info in &clients {
+            self.kill(info);
+            info.socket.get().into_iter().for_each(ShutdownHandle::shutdown);
+        }
+        clients.len()
     }
 
     pub fn wake_thread(&self, shard: ShardId) {

@@ -305,8 +305,12 @@ impl Shared {
 
     /// Whether every shard's thread has recorded a heartbeat within `within`.
     pub fn is_alive(&self, within: Duration) -> bool {
-        let oldest = self.heartbeats_ms.iter().map(|heartbeat| heartbeat.load(Ordering::Relaxed)).min().unwrap_or(0);
-        self.services.monotonic_ms().saturating_sub(oldest) <= within.as_millis() as u64
+        self.shards().all(|shard| self.is_thread_alive(shard, within))
+    }
+
+    pub fn is_thread_alive(&self, shard: ShardId, within: Duration) -> bool {
+        let last_ms = self.heartbeats_ms.get(shard.index()).map_or(0, |heartbeat| heartbeat.load(Ordering::Relaxed));
+        self.services.monotonic_ms().saturating_sub(last_ms) <= within.as_millis() as u64
     }
 
     /// Records that the last connection of a shard has closed.

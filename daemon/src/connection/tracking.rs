@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use corering_acl::{KeyPermission, KeyRequirement};
-use corering_engine::runtime::{Executor, TaskClass};
+use corering_engine::runtime::{ColdRange, Executor, TaskClass};
 use corering_engine::{Client, Expiry, Follower, Keyspace, Pending, Touched};
 use corering_exec::config::DATABASES;
 use corering_exec::events::{ExpiryTracker, next_check_of, scan_expiring_keys};
@@ -213,7 +213,10 @@ impl Tracking {
         }
         drop(stripe);
         // If the key changes in between, it is invalidated anyway.
-        if let Ok(Some(expiry)) = next_check_of(client, keyspace, key)
+        if is_cold(client, keyspace, key) {
+            // The next tick looks it up, without blocking.
+            self.expiries.set(keyspace, key, Expiry::at_ms(client.clock().wall_ms()));
+        } else if let Ok(Some(expiry)) = next_check_of(client, keyspace, key)
             && !expiry.is_never()
         {
             self.expiries.set(keyspace, key, expiry);
@@ -402,13 +405,32 @@ impl Tracking {
         self.sweep();
         self.evict_excess();
         while let Some((keyspace, key)) = self.expiries.take_due(client.clock().wall_ms()) {
-            match next_check_of(client, keyspace, &key) {
-                Ok(None) => self.touched(&[Touched { keyspace, key: key.into(), expiry: Expiry::NEVER, mark: 0 }]),
-                Ok(Some(expiry)) => self.expiries.set(keyspace, &key, expiry),
-                Err(error) => self.services.report_error(&error),
+            if !is_cold(client, keyspace, &key) {
+                self.check_expiry(client, keyspace, &key);
+                continue;
             }
+            let (tracking, client, own_executor) = (Arc::clone(self), client.clone(), Rc::clone(executor));
+            let check = async move {
+                // The check reports any error.
+                let _ = ColdRange::load_missing(&*own_executor, || client.cold_ranges(keyspace, &[&key], 0)).await;
+                tracking.check_expiry(&client, keyspace, &key);
+            };
+            executor.spawn(TaskClass::Foreground, Box::pin(check));
         }
     }
+
+    fn check_expiry(&self, client: &Client, keyspace: Keyspace, key: &[u8]) {
+        match next_check_of(client, keyspace, key) {
+            Ok(None) => self.touched(&[Touched { keyspace, key: key.into(), expiry: Expiry::NEVER, mark: 0 }]),
+            Ok(Some(expiry)) => self.expiries.set(keyspace, key, expiry),
+            Err(error) => self.services.report_error(&error),
+        }
+    }
+}
+
+/// Whether a lookup of the key would wait for the disk.
+fn is_cold(client: &Client, keyspace: Keyspace, key: &[u8]) -> bool {
+    !client.cold_ranges(keyspace, &[key], 0).is_empty()
 }
 
 fn remove_prefixes(broadcasts: &mut BTreeMap<Vec<u8>, Vec<Arc<Tracker>>>, id: u64) {

@@ -13,9 +13,11 @@ use std::time::{Duration, Instant};
 
 use corering_engine::ShardId;
 use corering_engine::layout::ShardPaths;
+use corering_engine::runtime::PendingReads;
 use parking_lot::Mutex;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+const READ_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Longer than at a cluster node, because no other server takes over from a disk that is only busy.
 const FAULTY_AFTER: Duration = Duration::from_secs(5);
 
@@ -27,6 +29,7 @@ struct State {
     /// The start of the first check since the last successful one.
     started_at: Option<Instant>,
     error: Option<io::Error>,
+    awaits_read: bool,
     is_fault_logged: bool,
 }
 
@@ -37,13 +40,17 @@ impl State {
 }
 
 impl DiskCheck {
-    /// Checks `dir` until the result is dropped.
-    pub fn start(dir: PathBuf, shards: impl Iterator<Item = ShardId>) -> Arc<DiskCheck> {
+    /// Checks `dir` and its `reads` until the result is dropped.
+    pub fn start(
+        dir: PathBuf,
+        shards: impl Iterator<Item = ShardId>,
+        reads: Option<Arc<PendingReads>>,
+    ) -> Arc<DiskCheck> {
         let inner = Vec::from_iter(shards.map(ShardPaths::of).flat_map(|paths| [paths.wal, paths.tables]));
         let check = Arc::new(DiskCheck::default());
         let (weak, mut first) = (Arc::downgrade(&check), None);
         let run = move || {
-            while weak.upgrade().map(|check| check.run_once(&dir, &inner, &mut first)).is_some() {
+            while weak.upgrade().map(|check| check.run_once(&dir, &inner, &mut first, reads.as_deref())).is_some() {
                 std::thread::sleep(INTERVAL);
             }
         };
@@ -53,12 +60,18 @@ impl DiskCheck {
         check
     }
 
-    fn run_once(&self, dir: &Path, inner: &[PathBuf], first: &mut Option<File>) {
+    fn run_once(&self, dir: &Path, inner: &[PathBuf], first: &mut Option<File>, reads: Option<&PendingReads>) {
         self.0.lock().started_at.get_or_insert_with(Instant::now);
+        reads.inspect(|reads| reads.start_generation());
         let is_full = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
         let check_inner = |()| inner.iter().try_for_each(|inner| check_writable(&dir.join(inner)));
         let error = create_and_write(dir, first).and_then(check_inner).err().filter(|error| !is_full(error));
+        while reads.is_some_and(PendingReads::has_older) {
+            self.0.lock().awaits_read = true;
+            std::thread::sleep(READ_POLL_INTERVAL);
+        }
         let mut state = self.0.lock();
+        state.awaits_read = false;
         (state.started_at, state.error) = (state.started_at.filter(|_| error.is_some()), error);
     }
 
@@ -72,11 +85,12 @@ impl DiskCheck {
         let is_faulty = state.is_faulty();
         let was_faulty = std::mem::replace(&mut state.is_fault_logged, is_faulty);
         let error = state.error.as_ref().map(ToString::to_string);
+        let hang = if state.awaits_read { "a read hangs" } else { "it hangs" };
         // The log may be on the same disk.
         drop(state);
         match (was_faulty, is_faulty) {
             (false, true) => {
-                tracing::error!(name: "fault starts", "the data disk is faulty: {}", error.as_deref().unwrap_or("it hangs"))
+                tracing::error!(name: "fault starts", "the data disk is faulty: {}", error.as_deref().unwrap_or(hang))
             }
             (true, false) => tracing::info!("the data disk works again"),
             (false, false) | (true, true) => {}

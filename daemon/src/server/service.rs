@@ -68,7 +68,7 @@ impl Service {
         let mut service = Service::new(program, shared, Arc::new(ServingThreads::new(engine.shard_count())))?;
         // Without monitoring, an idle server leaves its disk alone.
         if program.settings.metrics.is_some() {
-            let disk = DiskCheck::start(program.settings.dir.clone(), service.shared.shards());
+            let disk = DiskCheck::start(program.settings.dir.clone(), service.shared.shards(), engine.pending_reads());
             program.metrics()?.set_disk(service.disk.insert(disk));
         }
         program.console.iter().for_each(|console| console.attach(&service.shared, &service.threads));

@@ -174,6 +174,7 @@ impl ShardServer {
         if let Some(stats) = stats {
             stats.connections.add(1);
         }
+        info.socket.get_or_init(|| stream.shutdown_handle());
         info.set(ClientFlags::UNIX_SOCKET, is_unix);
         let is_at_slot_port = matches!(stream.local(), Address::Tcp(local) if Some(local.port()) == settings.slot_port);
         info.set(ClientFlags::SLOT_PORT, is_at_slot_port);

@@ -130,7 +130,9 @@ pub(crate) fn describe_weakest(health: &[GroupHealth]) -> Option<String> {
             "has no leader that this node reaches, but other nodes may serve its keys".to_owned()
         }
         (false, ..) => "has no leader, so its keys are unavailable".to_owned(),
-        (true, false, _) => "has too few working voters, so its writes have stopped".to_owned(),
+        (true, false, _) => {
+            "has too few working voters, so its writes have stopped or depend on a faulty disk".to_owned()
+        }
         (true, true, 0) => "stops if another voter fails".to_owned(),
         (true, true, spare) => format!("can lose {spare} of its voters"),
     };

@@ -76,7 +76,13 @@ pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
                 "errorstats" => errorstats(session),
                 "latencystats" => latencystats(session),
                 "cluster" => "cluster_enabled:0\r\n".to_owned(),
-                "keyspace" => keyspace(&key_counts(session).await?),
+                "keyspace" => match key_counts(session).await {
+                    // Clients and exporters still need the other sections.
+                    Err(error) if error.cause().is_some_and(corering_engine::Error::is_failed_read) => {
+                        "# The keys cannot be counted, because the disk fails to read a table\r\n".to_owned()
+                    }
+                    counts => keyspace(&counts?),
+                },
                 _ => String::new(),
             };
             let lines = if leader_info.is_empty() { lines } else { with_leader_fields(&lines, &leader_info) };

@@ -83,6 +83,7 @@ impl NodeThreads {
             let sender = &senders[usize::from(origin.thread) % senders.len()];
             let _ = sender.unbounded_send(ThreadCommand::AcceptLink(origin, Box::new(socket)));
         }));
+        super::blocked::watch(node, &shared);
         Ok(NodeThreads { shared, balance, node: Arc::clone(node), commands })
     }
 
