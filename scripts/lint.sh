@@ -30,7 +30,7 @@ lint_scripts() {
         "$tools/bin/pip" --disable-pip-version-check --quiet install 'ruff>=0.12,<1' 'mypy>=1.11,<2'
     fi
     "$tools/bin/ruff" check --quiet .
-    "$tools/bin/mypy" --strict scripts/*.py
+    "$tools/bin/mypy" --strict scripts/*.py proof/src/*.py
     # These files import each other by bare module name, so mypy runs in their directory.
     for folder in scripts/surface benches/server benches/steady; do
         (cd "$folder" && "$tools/bin/mypy" --strict ./*.py)

@@ -17,7 +17,7 @@ pub struct DiskSpec {
     pub mkfs: &'static [&'static str],
 }
 
-struct Mounted(PathBuf);
+pub(crate) struct Mounted(pub PathBuf);
 
 impl Drop for Mounted {
     fn drop(&mut self) {

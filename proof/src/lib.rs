@@ -6,13 +6,15 @@
 //! explains every result. [`txn`] checks transactions by searching for dependency cycles.
 //! [`read_levels`] checks reads that may be stale.
 //! [`workload`] generates client operations, and [`text`] parses a history from another process.
-//! [`disk`] creates small disks that fill up and fail, and [`files`] copies databases.
+//! [`disk`] creates small disks that fill up and fail, [`bad_sector`] files whose reads fail or hang,
+//! and [`files`] copies databases.
 //!
 //! Guards: a history is rejected only if no order of its calls explains it, and every anomaly in
 //! the catalogue in `tests/` is rejected. Only tests depend on this crate.
 
 #![deny(unsafe_code)]
 
+pub mod bad_sector;
 pub mod disk;
 pub mod files;
 pub mod history;

@@ -66,13 +66,13 @@ fn fill(client: &mut Client) {
     assert!(!client.call(&["MSET".to_owned()].into_iter().chain(pairs).collect::<Vec<_>>()).is_error());
 }
 
-fn compact(client: &mut Client) {
+pub fn compact(client: &mut Client) {
     assert!(!client.cmd("BGREWRITEAOF").is_error());
     until("the compaction ends", || client.text("INFO persistence").contains("aof_rewrite_in_progress:0"));
 }
 
 #[track_caller]
-fn metric(server: &Server, name: &str) -> f64 {
+pub fn metric(server: &Server, name: &str) -> f64 {
     let page = scrape(metrics_port(server));
     let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.unwrap_or_else(|| panic!("no {name} in {page}")).parse().unwrap()

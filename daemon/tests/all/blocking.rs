@@ -320,7 +320,7 @@ fn each_element_is_delivered_once_and_in_order() {
                     let line = ["BLPOP a b c 0", "BLPOP c b a 0", "BLMPOP 0 3 b c a LEFT COUNT 3"][worker % 3];
                     loop {
                         let reply = client.cmd(line);
-                        let reply = reply.as_array().unwrap();
+                        let reply = reply.as_array().unwrap_or_else(|| panic!("{line}: {reply:?}"));
                         let (key, elements) = match &reply[1] {
                             Value::Array(elements) => (&reply[0], elements.clone()),
                             element => (&reply[0], vec![element.clone()]),

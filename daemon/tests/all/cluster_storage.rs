@@ -13,7 +13,7 @@ use crate::common::{Client, Server, SetOnDrop, corering, flip_bit, until};
 use crate::group_operations::await_status;
 
 /// Returns `len` incompressible bytes.
-fn value(n: usize, len: usize) -> Vec<u8> {
+pub fn value(n: usize, len: usize) -> Vec<u8> {
     let mut state = n as u64 + 1;
     let mut word = || {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -62,7 +62,7 @@ pub fn transfer_leadership(cluster: &Cluster, node: usize) {
     });
 }
 
-fn log(cluster: &Cluster, node: usize) -> String {
+pub fn log(cluster: &Cluster, node: usize) -> String {
     cluster.nodes[node].as_ref().unwrap().log_text()
 }
 
@@ -101,7 +101,7 @@ fn the_only_replica_outlives_an_empty_member_file_or_superblock() {
     assert!((0..20).all(|n| has_value(&cluster, n, 100)));
 }
 
-fn files_in(dir: &Path) -> Vec<PathBuf> {
+pub fn files_in(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     entries.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
 }

@@ -5,6 +5,7 @@
 mod acl;
 mod backup;
 mod backup_integrity;
+mod bad_sectors;
 mod blocking;
 mod client_pause;
 mod clients;

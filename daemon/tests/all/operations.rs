@@ -336,7 +336,7 @@ fn with_save_to_only_a_backup_is_the_last_save() {
     assert!(client.integer("LASTSAVE") > started);
 }
 
-fn is_ready(server: &Server) -> bool {
+pub fn is_ready(server: &Server) -> bool {
     let (mut stream, mut response) = (TcpStream::connect(("127.0.0.1", metrics_port(server))).unwrap(), String::new());
     stream.write_all(b"GET /ready HTTP/1.1\r\n\r\n").unwrap();
     std::io::Read::read_to_string(&mut stream, &mut response).is_ok() && response.starts_with("HTTP/1.1 200")
