@@ -224,6 +224,15 @@ def test_each_alias_of_a_server_has_its_own_user(server: Server) -> None:
                 refused()
 
 
+def test_a_replaced_server_is_a_miss(server):
+    cache = CoreringCache(server.url, {"OPTIONS": {"ignore_errors": True}})
+    assert cache.add("k", 1)
+    server.close()
+    server.start()
+    assert cache.get("k", 5) == 5 and cache.add("k", 2)
+    cache.database.close()
+
+
 def test_a_replaced_cluster_is_an_error_or_a_miss(server: Server) -> None:
     tool("cluster", "start", "--url", f"redis://{server.address}")
     strict, cache = CoreringCache(server.url, {}), CoreringCache(server.url, {"OPTIONS": {"ignore_errors": True}})

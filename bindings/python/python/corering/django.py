@@ -213,11 +213,12 @@ class CoreringCache(BaseCache):  # type: ignore[misc]
             if not self._options["ignore_errors"]:
                 raise
             logger.warning("a call of the Django cache failed: %s", cause)
-        except InvalidArgumentError:
-            # The keyspace may have been dropped, so the next call opens it again.
-            if self._opened is not None:
-                _spaces.get(self._opened[1], {}).pop(self._options["keyspace"], None)
-            raise
+        except InvalidArgumentError as cause:
+            # The keyspace may have been dropped, or its database replaced, so the next call opens it again.
+            known = _spaces.get(self._opened[1], {}).pop(self._options["keyspace"], None) if self._opened else None
+            if not (self._options["ignore_errors"] and known is not None and "keyspace" in str(cause)):
+                raise
+            logger.warning("a call of the Django cache failed: %s", cause)
 
     def _key(self, key: Any, version: Optional[int]) -> bytes:
         return str(self.make_and_validate_key(key, version=version)).encode("utf-8", "surrogatepass")
