@@ -157,6 +157,10 @@ impl ClientInfo {
         self.has(ClientFlags::MONITOR)
     }
 
+    pub fn thread(&self) -> ShardId {
+        ShardId(self.thread.load(Ordering::Relaxed))
+    }
+
     /// Records the thread that now serves the connection.
     pub fn set_thread(&self, thread: ShardId) {
         self.thread.store(thread.0, Ordering::Relaxed);
@@ -481,18 +485,13 @@ impl Registry {
     /// Kills a connection. It is unlisted at once, and its socket is closed soon.
     pub fn kill(&self, info: &ClientInfo) {
         info.kill();
-        self.wake_thread(ShardId(info.thread.load(Ordering::Relaxed)));
+        self.wake_thread(info.thread());
     }
 
-    /// Kills the connections of threads that cannot close them, and shuts their sockets down. Returns their number.
-    pub fn disconnect_from(&self, is_blocked: impl Fn(ShardId) -> bool) -> usize {
-        let mut clients = self.all();
-        clients.retain(|info| is_blocked(ShardId(info.thread.load(Ordering::Relaxed))));
-        for info in &clients {
-            self.kill(info);
-            info.socket.get().into_iter().for_each(ShutdownHandle::shutdown);
-        }
-        clients.len()
+    /// Like [`Registry::kill`], even if the connection's thread is blocked.
+    pub fn kill_and_shut_down(&self, info: &ClientInfo) {
+        self.kill(info);
+        info.socket.get().into_iter().for_each(ShutdownHandle::shutdown);
     }
 
     pub fn wake_thread(&self, shard: ShardId) {

@@ -15,6 +15,7 @@ use std::hash::BuildHasher;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use corering_acl::{KeyPermission, KeyRequirement};
 use corering_engine::runtime::{ColdRange, Executor, TaskClass};
@@ -34,6 +35,8 @@ const CHANNEL: &[u8] = b"__redis__:invalidate";
 pub const FLUSH_MARK: u64 = u64::MAX;
 /// Number of stripes of the tracking table, to reduce lock contention.
 const STRIPES: usize = 64;
+/// How long the check of an expiry waits for the disk.
+const EXPIRY_LOAD_MAX: Duration = Duration::from_secs(1);
 /// More invalidations than this, waiting for the root group, become one of all keys.
 const REDIRECTED_MAX: usize = 4096;
 
@@ -412,8 +415,15 @@ impl Tracking {
             let (tracking, client, own_executor) = (Arc::clone(self), client.clone(), Rc::clone(executor));
             let check = async move {
                 // The check reports any error.
-                let _ = ColdRange::load_missing(&*own_executor, || client.cold_ranges(keyspace, &[&key], 0)).await;
-                tracking.check_expiry(&client, keyspace, &key);
+                let load = async {
+                    let _ = ColdRange::load_missing(&*own_executor, || client.cold_ranges(keyspace, &[&key], 0)).await;
+                    tracking.check_expiry(&client, keyspace, &key);
+                };
+                let give_up = async {
+                    own_executor.sleep(EXPIRY_LOAD_MAX).await;
+                    tracking.invalidate_expired(keyspace, &key);
+                };
+                futures_lite::future::or(load, give_up).await;
             };
             executor.spawn(TaskClass::Foreground, Box::pin(check));
         }
@@ -421,10 +431,18 @@ impl Tracking {
 
     fn check_expiry(&self, client: &Client, keyspace: Keyspace, key: &[u8]) {
         match next_check_of(client, keyspace, key) {
-            Ok(None) => self.touched(&[Touched { keyspace, key: key.into(), expiry: Expiry::NEVER, mark: 0 }]),
+            Ok(None) => self.invalidate_expired(keyspace, key),
             Ok(Some(expiry)) => self.expiries.set(keyspace, key, expiry),
-            Err(error) => self.services.report_error(&error),
+            Err(error) => {
+                self.services.report_error(&error);
+                self.invalidate_expired(keyspace, key);
+            }
         }
+    }
+
+    /// Also for a key that may have expired: an invalidation too many is harmless.
+    fn invalidate_expired(&self, keyspace: Keyspace, key: &[u8]) {
+        self.touched(&[Touched { keyspace, key: key.into(), expiry: Expiry::NEVER, mark: 0 }]);
     }
 }
 

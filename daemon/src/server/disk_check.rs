@@ -40,9 +40,9 @@ impl State {
 }
 
 impl DiskCheck {
-    /// Checks `dir` and its `reads` until the result is dropped.
+    /// Watches the `reads`, and writes to `dir` if there is one, until the result is dropped.
     pub fn start(
-        dir: PathBuf,
+        dir: Option<PathBuf>,
         shards: impl Iterator<Item = ShardId>,
         reads: Option<Arc<PendingReads>>,
     ) -> Arc<DiskCheck> {
@@ -50,7 +50,11 @@ impl DiskCheck {
         let check = Arc::new(DiskCheck::default());
         let (weak, mut first) = (Arc::downgrade(&check), None);
         let run = move || {
-            while weak.upgrade().map(|check| check.run_once(&dir, &inner, &mut first, reads.as_deref())).is_some() {
+            while weak
+                .upgrade()
+                .map(|check| check.run_once(dir.as_deref(), &inner, &mut first, reads.as_deref()))
+                .is_some()
+            {
                 std::thread::sleep(INTERVAL);
             }
         };
@@ -60,12 +64,15 @@ impl DiskCheck {
         check
     }
 
-    fn run_once(&self, dir: &Path, inner: &[PathBuf], first: &mut Option<File>, reads: Option<&PendingReads>) {
+    fn run_once(&self, dir: Option<&Path>, inner: &[PathBuf], first: &mut Option<File>, reads: Option<&PendingReads>) {
         self.0.lock().started_at.get_or_insert_with(Instant::now);
         reads.inspect(|reads| reads.start_generation());
         let is_full = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
-        let check_inner = |()| inner.iter().try_for_each(|inner| check_writable(&dir.join(inner)));
-        let error = create_and_write(dir, first).and_then(check_inner).err().filter(|error| !is_full(error));
+        let write = |dir: &Path| {
+            create_and_write(dir, first)?;
+            inner.iter().try_for_each(|inner| check_writable(&dir.join(inner)))
+        };
+        let error = dir.map(write).and_then(Result::err).filter(|error| !is_full(error));
         while reads.is_some_and(PendingReads::has_older) {
             self.0.lock().awaits_read = true;
             std::thread::sleep(READ_POLL_INTERVAL);

@@ -7,6 +7,7 @@ mod admin;
 mod admin_session;
 pub mod backups;
 mod balance;
+mod blocked_clients;
 mod cluster_node;
 mod connection;
 mod console;

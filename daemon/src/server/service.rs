@@ -67,10 +67,9 @@ impl Service {
         let shared = program.new_server(engine.clone(), engine.shard_count(), None);
         let mut service = Service::new(program, shared, Arc::new(ServingThreads::new(engine.shard_count())))?;
         // Without monitoring, an idle server leaves its disk alone.
-        if program.settings.metrics.is_some() {
-            let disk = DiskCheck::start(program.settings.dir.clone(), service.shared.shards(), engine.pending_reads());
-            program.metrics()?.set_disk(service.disk.insert(disk));
-        }
+        let written = program.settings.metrics.is_some().then(|| program.settings.dir.clone());
+        let disk = DiskCheck::start(written, service.shared.shards(), engine.pending_reads());
+        program.metrics()?.set_disk(service.disk.insert(disk));
         program.console.iter().for_each(|console| console.attach(&service.shared, &service.threads));
         match start_shards(&service.shared, &service.threads, sockets) {
             Ok(()) => Ok(service),
@@ -140,6 +139,9 @@ impl Service {
                 Err(_) => {
                     let now = Instant::now();
                     shared.stats.sample(now);
+                    if self.disk.as_ref().is_some_and(|disk| disk.is_faulty()) {
+                        super::blocked_clients::disconnect_caches(shared);
+                    }
                     self.disk.iter().for_each(|disk| disk.log_change());
                     log_write_rejections(shared, now);
                     shared.levels.report_ended_repeats();

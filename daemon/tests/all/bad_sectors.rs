@@ -196,6 +196,22 @@ fn a_server_whose_read_hangs_serves_other_keys_but_is_not_ready() {
 }
 
 #[test]
+fn a_blocked_server_disconnects_only_the_clients_with_caches() {
+    let home = tempfile::tempdir().unwrap();
+    let Some((dir, sector)) = database(home.path()) else { return };
+    // The sector is dropped first.
+    let (server, mut sector) = (Server::start_logging(&dir, home.path(), &["--shards", "1"]).unwrap(), sector);
+    let [mut caching, mut plain] = [(); 2].map(|()| server.client());
+    caching.ok("CLIENT TRACKING ON");
+    plain.ok("SET other key");
+    sector.hang(BAD);
+    let _reader = start_reads(server.port, "EXEC");
+    assert_eq!(caching.read_to_end().unwrap(), b"");
+    sector.heal();
+    assert_eq!(plain.text("GET other"), "key");
+}
+
+#[test]
 fn the_readable_keys_can_be_copied_past_a_bad_sector() {
     let home = tempfile::tempdir().unwrap();
     let Some((dir, mut sector)) = database(home.path()) else { return };

@@ -4,7 +4,6 @@
 //! leader, and otherwise over the thread's `uplink` and the leader's `downlink`. With several
 //! groups, the `router` comes first and has a forwarder for each.
 
-mod blocked;
 pub mod data_groups;
 mod downlink;
 mod each_group;

@@ -83,7 +83,7 @@ impl NodeThreads {
             let sender = &senders[usize::from(origin.thread) % senders.len()];
             let _ = sender.unbounded_send(ThreadCommand::AcceptLink(origin, Box::new(socket)));
         }));
-        super::blocked::watch(node, &shared);
+        crate::server::blocked_clients::watch_node(node, &shared);
         Ok(NodeThreads { shared, balance, node: Arc::clone(node), commands })
     }
 
