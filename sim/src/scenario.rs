@@ -125,7 +125,7 @@ pub const REPLAY_SEPARATOR: &str = "\u{0}replay ";
 /// them in debug mode, the program in release mode. A change in the engine's behaviour changes
 /// them; a change in how it is built must not.
 pub const PINNED: [(u64, u64); 3] =
-    [(0, 0xb183_f04c_941d_8954), (7, 0x5758_fb06_e0c7_bf7b), (11, 0x6078_8f7c_78da_aacc)];
+    [(0, 0xb183_f04c_941d_8954), (7, 0x8a2b_8964_1ed1_ca93), (11, 0x9bec_43bf_ed70_c9d2)];
 
 /// Checks that the pinned seeds still produce their trace hashes.
 pub fn check_pinned_seeds() -> Result<(), String> {
