@@ -207,6 +207,11 @@ impl ClientInfo {
         self.redirect.store(redirect.map_or(-1, |id| id as i64), Ordering::Relaxed);
     }
 
+    /// The other connection that receives its invalidations.
+    pub fn redirect_target(&self) -> Option<u64> {
+        u64::try_from(self.redirect.load(Ordering::Relaxed)).ok().filter(|id| *id > 0)
+    }
+
     pub fn set_queued(&self, queued: Option<(usize, usize)>) {
         let (count, bytes) = queued.map_or((-1, 0), |(count, bytes)| (count as i64, bytes));
         self.queued.store(count, Ordering::Relaxed);

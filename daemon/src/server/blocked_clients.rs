@@ -47,7 +47,9 @@ fn serves_deposed_engine(node: &Node, shared: &Shared) -> bool {
 fn disconnect(shared: &Shared, is_affected: impl Fn(&ClientInfo) -> bool) {
     let mut clients = shared.registry.all();
     clients.retain(|client| is_affected(client));
-    clients.iter().for_each(|client| shared.registry.kill_and_shut_down(client));
+    // A cache that redirects its invalidations watches only the connection that receives them.
+    let targets = Vec::from_iter(clients.iter().filter_map(|client| shared.registry.find(client.redirect_target()?)));
+    clients.iter().chain(&targets).for_each(|client| shared.registry.kill_and_shut_down(client));
     if !clients.is_empty() {
         tracing::warn!("disconnecting clients: a thread or an engine waits for the faulty disk");
     }

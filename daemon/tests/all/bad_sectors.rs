@@ -201,12 +201,12 @@ fn a_blocked_server_disconnects_only_the_clients_with_caches() {
     let Some((dir, sector)) = database(home.path()) else { return };
     // The sector is dropped first.
     let (server, mut sector) = (Server::start_logging(&dir, home.path(), &["--shards", "1"]).unwrap(), sector);
-    let [mut caching, mut plain] = [(); 2].map(|()| server.client());
-    caching.ok("CLIENT TRACKING ON");
+    let [mut caching, mut target, mut plain] = [(); 3].map(|()| server.client());
+    caching.ok(&format!("CLIENT TRACKING ON REDIRECT {}", target.integer("CLIENT ID")));
     plain.ok("SET other key");
     sector.hang(BAD);
     let _reader = start_reads(server.port, "EXEC");
-    assert_eq!(caching.read_to_end().unwrap(), b"");
+    assert_eq!([caching, target].map(|mut client| client.read_to_end().unwrap()), [b""; 2]);
     sector.heal();
     assert_eq!(plain.text("GET other"), "key");
 }
