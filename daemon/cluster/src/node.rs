@@ -103,7 +103,7 @@ pub struct Node {
     /// The local addresses of the relay's connections to the leader.
     pub relayed: Mutex<HashSet<String>>,
     pub link_handler: std::sync::OnceLock<super::forwarding::LinkHandler>,
-    /// Runs on the monitor's thread, which no disk blocks.
+    /// Runs on the monitor's thread, which reads no tables.
     pub on_monitor_tick: std::sync::OnceLock<super::monitor::TickHandler>,
     pub(super) control: ControlSender,
     /// For joining nodes, if the cluster is encrypted.

@@ -12,8 +12,8 @@ use crate::connection::shared::Shared;
 
 const BLOCKED_MAX: Duration = Duration::from_secs(2);
 
-/// While the disk is faulty and no other node has taken over. Any thread may owe a client an
-/// invalidation. Clients without a cache only wait.
+/// Call it while the disk is faulty. It covers the tracking clients of all threads, because any thread
+/// may have to send their invalidations.
 pub fn disconnect_caches(shared: &Shared) {
     if !shared.is_alive(BLOCKED_MAX) {
         disconnect(shared, |client| client.has(ClientFlags::TRACKING) || client.has(ClientFlags::REDIRECT_TARGET));

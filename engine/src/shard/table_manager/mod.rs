@@ -524,7 +524,7 @@ fn pick_before_unreadable(tables: &TableSet, limits: CompactionLimits) -> Option
     let runs = tables.runs();
     let at = runs.iter().position(|run| run.tables().iter().any(|table| table.is_unreadable()))?;
     let job = compaction::pick_compaction(&TableSet::new(runs[..at].to_vec()), CompactionLimits::default())?;
-    // Whoever has asked for a full compaction must learn of the failure.
+    // A manual compaction must return the read error.
     (limits != CompactionLimits::FULL).then_some(CompactionJob { bottommost: false, ..job })
 }
 
