@@ -138,7 +138,8 @@ fn check_strict_scans(state: &ReadState, gaps: &[(u64, Gap)], direction: Directi
         let (before, after) = (name(key.saturating_sub(1)), name(key + 1));
         gaps.iter().any(|(_, gap)| gap.lower <= (KS, after.clone()) && (KS, before.clone()) <= gap.upper)
     };
-    let mut scan = MergedScan::single(state, Range::all(KS, direction), CommitTs::MAX).unwrap().skipping_gaps(false);
+    let mut scan = MergedScan::single(state, Range::all(KS, direction), CommitTs::MAX).unwrap();
+    scan.set_skips_gaps(false);
     let mut left = &keys[..];
     while !left.is_empty() {
         let found = scan.next().map(|row| row.map(|(key, _)| key.to_vec()));

@@ -145,7 +145,9 @@ struct TombstoneStreak {
 impl<'a> MergedScan<'a> {
     /// A scan of a single `ReadState` that includes expired values, and skips lost keys.
     pub fn single(state: &ReadState, range: Range, at: CommitTs) -> Result<MergedScan<'a>> {
-        Ok(MergedScan::new(vec![ScanPart { state, at, owns: None }], range, Now::default())?.skipping_gaps(true))
+        let mut scan = MergedScan::new(vec![ScanPart { state, at, owns: None }], range, Now::default())?;
+        scan.set_skips_gaps(true);
+        Ok(scan)
     }
 
     /// The cursors keep their sources alive, and the parts are dropped.
@@ -199,11 +201,9 @@ impl<'a> MergedScan<'a> {
     }
 
     /// Whether to skip the keys of damaged blocks that have no newer version, instead of failing.
-    #[must_use]
     #[inline]
-    pub fn skipping_gaps(mut self, skips: bool) -> MergedScan<'a> {
+    pub fn set_skips_gaps(&mut self, skips: bool) {
         self.skips_gaps = skips;
-        self
     }
 
     /// Evaluates the expiries of one part at an earlier time.
@@ -219,10 +219,15 @@ impl<'a> MergedScan<'a> {
     }
 
     /// Makes the scan skip known deleted ranges while it moves forward.
-    #[must_use]
     #[inline]
-    pub fn with_deleted_ranges(mut self, deleted_ranges: Arc<dyn DeletedRangeIndex>) -> MergedScan<'a> {
+    pub fn set_deleted_ranges(&mut self, deleted_ranges: Arc<dyn DeletedRangeIndex>) {
         self.deleted_ranges = Some(deleted_ranges);
+    }
+
+    /// Like [`MergedScan::set_deleted_ranges`], but it copies the whole scan.
+    #[must_use]
+    pub fn with_deleted_ranges(mut self, deleted_ranges: Arc<dyn DeletedRangeIndex>) -> MergedScan<'a> {
+        self.set_deleted_ranges(deleted_ranges);
         self
     }
 

@@ -231,7 +231,7 @@ impl Counting {
         let owns = self.client.owner_filter(state, *shard, Keyspace(self.keyspace));
         let part = ScanPart { state: Arc::clone(state), at: self.view.newest(), owns };
         let range = Range::all(Keyspace(self.keyspace), Direction::Forward);
-        self.scan = Some(MergedScan::new(vec![part], range, self.now)?.skipping_gaps(self.client.shared.skips_damage));
+        self.scan.insert(MergedScan::new(vec![part], range, self.now)?).set_skips_gaps(self.client.shared.skips_damage);
         Ok(true)
     }
 }

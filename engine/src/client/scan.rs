@@ -484,9 +484,11 @@ impl Client {
             let owns = self.owner_filter(&state, handle.view.id, range.keyspace);
             ScanPart { state, at, owns }
         });
-        let mut scan = MergedScan::new(parts.collect(), range.into(), view.now())?.skipping_gaps(self.skips_damage);
+        let mut scan = MergedScan::new(parts.collect(), range.into(), view.now())?;
+        scan.set_skips_gaps(self.skips_damage);
         view.delays().iter().for_each(|(shard, unix_ms)| scan.delay_expiry(shard.index(), *unix_ms));
-        Ok(scan.with_deleted_ranges(Arc::clone(&self.shared) as Arc<dyn DeletedRangeIndex>))
+        scan.set_deleted_ranges(Arc::clone(&self.shared) as Arc<dyn DeletedRangeIndex>);
+        Ok(scan)
     }
 
     /// Returns a filter for the keys that `shard` owns, if it needs one. Tables written before the

@@ -167,8 +167,8 @@ impl OfflineShard {
             tables: self.table_manager.tables(),
             range_tombstones: Default::default(),
         };
-        let scan = MergedScan::single(&state, Range::all(keyspace, Direction::Forward), CommitTs::MAX)?;
-        let mut scan = scan.skipping_gaps(self.skips_damage);
+        let mut scan = MergedScan::single(&state, Range::all(keyspace, Direction::Forward), CommitTs::MAX)?;
+        scan.set_skips_gaps(self.skips_damage);
         let explain = |error: Error| match error.of_lost_records() {
             Error::Corrupt { path, what, .. } if path.as_os_str().is_empty() => self.damaged_table(&what),
             error => error,

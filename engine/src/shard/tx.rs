@@ -359,7 +359,8 @@ impl<'a> Tx<'a> {
             Direction::Forward => a <= b,
             Direction::Reverse => a >= b,
         };
-        let mut stored = MergedScan::new(parts.collect(), range, *self.now())?.skipping_gaps(skips_damage);
+        let mut stored = MergedScan::new(parts.collect(), range, *self.now())?;
+        stored.set_skips_gaps(skips_damage);
         while let Some((key, value)) = stored.next()? {
             if keyspace < Keyspace::FIRST_INTERNAL {
                 self.depend_on_expiry(Some(key), value.expiry);
