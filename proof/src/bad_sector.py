@@ -1,7 +1,8 @@
 """Serves one read-only file through FUSE. Usage: bad_sector.py SOURCE MOUNT_POINT
 
-Each input line, `heal 0`, `fail OFFSET` or `hang OFFSET`, sets what reads of that page and the next do. It evicts the file from the
-page cache, and is answered with a line. Two pages, because a server that samples a table may have one in its block cache.
+Each input line, `heal 0`, `fail OFFSET` or `hang OFFSET`, sets what reads of that page and the next do. `slow MS` delays all reads.
+A line evicts the file from the page cache, and is answered with one. Two pages, because a server that samples a table may have one in
+its block cache.
 It is a process of its own, because a process that is killed while it reads its own mount never exits.
 The layouts are those of <linux/fuse.h>.
 """
@@ -14,6 +15,7 @@ import stat
 import struct
 import sys
 import threading
+import time
 
 FORGET, GETATTR, OPEN, READ, INIT, INTERRUPT, BATCH_FORGET = 2, 3, 14, 15, 26, 36, 42
 NOTIFY_INVAL_INODE = 2
@@ -25,7 +27,7 @@ PAGE = 4096
 class Server:
     def __init__(self, data: bytes, mount_point: str) -> None:
         self.data = data
-        self.fault, self.bad_offset = "heal", 0
+        self.fault, self.argument = "heal", 0
         self.changed = threading.Condition()
         self.device = os.open("/dev/fuse", os.O_RDWR)
         options = f"fd={self.device},rootmode={stat.S_IFREG:o},user_id={os.getuid()},group_id={os.getgid()}"
@@ -39,11 +41,13 @@ class Server:
 
     def read(self, request: int, offset: int, size: int) -> None:
         def meets(fault: str) -> bool:
-            return self.fault == fault and offset - PAGE <= self.bad_offset < offset + size
+            return self.fault == fault and offset - PAGE <= self.argument < offset + size
 
         with self.changed:
             self.changed.wait_for(lambda: not meets("hang"))
             fails = meets("fail")
+            if self.fault == "slow":
+                time.sleep(self.argument / 1000)
         self.send(request, -errno.EIO if fails else 0, b"" if fails else self.data[offset : offset + size])
 
     def serve(self) -> None:
@@ -62,9 +66,9 @@ class Server:
                 elif opcode not in (FORGET, INTERRUPT, BATCH_FORGET):
                     self.send(request, -errno.ENOSYS)
 
-    def set_fault(self, fault: str, offset: int) -> None:
+    def set_fault(self, fault: str, argument: int) -> None:
         with self.changed:
-            self.fault, self.bad_offset = fault, offset
+            self.fault, self.argument = fault, argument
             self.changed.notify_all()
         eviction = threading.Thread(target=self.send, args=(0, NOTIFY_INVAL_INODE, struct.pack("=Qqq", 1, 0, 0)), daemon=True)
         eviction.start()
@@ -78,8 +82,8 @@ def main() -> None:
     threading.Thread(target=server.serve, daemon=True).start()
     print("mounted", flush=True)
     for line in sys.stdin:
-        fault, offset = line.split()
-        server.set_fault(fault, int(offset))
+        fault, argument = line.split()
+        server.set_fault(fault, int(argument))
         print("done", flush=True)
 
 

@@ -37,7 +37,7 @@ impl BadSector {
         Some(sector)
     }
 
-    /// Like the next two, it also evicts the file from the page cache.
+    /// Like the next three, it also evicts the file from the page cache.
     pub fn fail(&mut self, offset: u64) {
         self.set("fail", offset);
     }
@@ -46,12 +46,17 @@ impl BadSector {
         self.set("hang", offset);
     }
 
+    /// All reads of the file take this long, one after the other.
+    pub fn delay(&mut self, ms: u64) {
+        self.set("slow", ms);
+    }
+
     pub fn heal(&mut self) {
         self.set("heal", 0);
     }
 
-    fn set(&mut self, fault: &str, offset: u64) {
-        writeln!(self.server.stdin.as_mut().unwrap(), "{fault} {offset}").unwrap();
+    fn set(&mut self, fault: &str, argument: u64) {
+        writeln!(self.server.stdin.as_mut().unwrap(), "{fault} {argument}").unwrap();
         assert!(self.has_replied());
     }
 

@@ -212,6 +212,19 @@ fn a_blocked_server_disconnects_only_the_clients_with_caches() {
 }
 
 #[test]
+fn clients_are_served_while_a_cache_is_measured_on_a_slow_disk() {
+    let home = tempfile::tempdir().unwrap();
+    let Some((dir, sector)) = database(home.path()) else { return };
+    let (server, mut sector) = (Server::start_logging(&dir, home.path(), &["--shards", "1"]).unwrap(), sector);
+    let mut client = server.client();
+    sector.delay(50);
+    client.ok("CONFIG SET maxmemory 1gb");
+    let served =
+        std::iter::repeat_with(|| client.text("INFO cache")).take_while(|info| info.contains("measuring=1")).count();
+    assert!(served >= 10, "{served}");
+}
+
+#[test]
 fn the_readable_keys_can_be_copied_past_a_bad_sector() {
     let home = tempfile::tempdir().unwrap();
     let Some((dir, mut sector)) = database(home.path()) else { return };

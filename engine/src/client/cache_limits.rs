@@ -18,12 +18,15 @@ use corering_runtime::TaskClass;
 
 use super::{Client, WriteOptions};
 use crate::eviction::caches::Config;
-use crate::eviction::{CacheLimit, CacheServer, CacheStats, KeyAccess, evictor};
+use crate::eviction::evictor::{self, MEASURE_BATCH_STEPS};
+use crate::eviction::{CacheLimit, CacheServer, CacheStats, KeyAccess};
 use crate::shard::range_deletes::check_deletable;
 use crate::shard::{ShardHandle, Tx};
 
 /// Keys that are measured at once when limits are put in force. The evictor measures the rest.
 const MEASURED_AT_ONCE: usize = 64 << 10;
+/// On a slow disk, the evictor takes over after this time.
+const MEASURE_AT_ONCE_MS_MAX: u64 = 500;
 const MEASUREMENT_POLL: Duration = Duration::from_millis(5);
 
 fn decode(value: Option<ValueRef<'_>>) -> Result<BTreeMap<Keyspace, CacheLimit>> {
@@ -215,8 +218,15 @@ impl Client {
             self.shared.set_records_reads(config.server.is_none() && !config.budgets.is_empty());
             Ok::<_, Error>(!config.budgets.is_empty())
         })?;
+        let deadline_ms = self.shared.clock.monotonic_ms() + MEASURE_AT_ONCE_MS_MAX;
         for shard in shards {
-            shard.with_core(|core| core.measure_caches(MEASURED_AT_ONCE / shards.len()));
+            for _ in (0..MEASURED_AT_ONCE / shards.len()).step_by(MEASURE_BATCH_STEPS) {
+                if !shard.with_core(|core| core.measure_caches(MEASURE_BATCH_STEPS))
+                    || self.shared.clock.monotonic_ms() > deadline_ms
+                {
+                    break;
+                }
+            }
         }
         if has_limits && !caches.has_evictor.swap(true, Ordering::Relaxed) {
             let (client, caches, all) = (self.clone(), Arc::clone(caches), shards.clone());

@@ -23,8 +23,11 @@ use crate::shard::ShardHandle;
 const TICK: Duration = Duration::from_millis(100);
 /// The delay after a shard could not take a write.
 const RETRY: Duration = Duration::from_millis(5);
-/// Keys and pages that are measured while a shard is locked once.
-const MEASURE_STEPS: usize = 512;
+/// Keys and pages are measured in batches, of which this many run between two yields.
+const MEASURE_BATCHES: usize = 8;
+pub(crate) const MEASURE_BATCH_STEPS: usize = 64;
+/// A batch that takes longer has waited for the disk.
+const MEASURE_BATCH_TIME_MAX: Duration = Duration::from_millis(1);
 /// After this many empty samples in a row, a budget has nothing to evict.
 const EMPTY_SAMPLES_MAX: usize = 4;
 
@@ -51,9 +54,8 @@ pub(crate) async fn run(
         let (config, mut pause) = (caches.config.load_full(), Duration::from_nanos(next_tick_ns - now_ns));
         if config.distinct_budgets().any(|budget| budget.is_measuring()) {
             for shard in &shards {
-                if shard.with_core(|core| core.measure_caches(MEASURE_STEPS)) {
+                if measure(&client, shard, &*executor).await {
                     pause = Duration::ZERO;
-                    executor.yield_now().await;
                 }
             }
         }
@@ -72,6 +74,23 @@ pub(crate) async fn run(
             or(caches.wake.wait(), executor.sleep(pause)).await;
         }
     }
+}
+
+/// Returns whether more can be measured. Its reads block the thread, so after one that was slow, it
+/// leaves the thread to the clients for as long.
+async fn measure(client: &Client, shard: &ShardHandle, executor: &dyn Executor) -> bool {
+    for _ in 0..MEASURE_BATCHES {
+        let started_ns = client.clock().monotonic_ns();
+        if !shard.with_core(|core| core.measure_caches(MEASURE_BATCH_STEPS)) {
+            return false;
+        }
+        let taken = Duration::from_nanos(client.clock().monotonic_ns() - started_ns);
+        if taken > MEASURE_BATCH_TIME_MAX {
+            executor.sleep(taken.min(TICK)).await;
+        }
+    }
+    executor.yield_now().await;
+    true
 }
 
 /// Evicts the best victims of one sample. Returns the time until the next attempt.
