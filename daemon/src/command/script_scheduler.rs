@@ -77,6 +77,12 @@ impl ScriptScheduler {
         }
         let threshold = session.settings().busy_reply_threshold_ms;
         if threshold > 0 && running_ms >= threshold {
+            // Otherwise stopping the leader would only move the outage to the next one.
+            if session.attempt.is_retry && session.attempt.waited_ms >= threshold {
+                return Err(
+                    "ERR the script exceeded busy-reply-threshold after a failover; none of its writes were applied.",
+                );
+            }
             run.mark_over_threshold();
         }
         session.yield_now().await;

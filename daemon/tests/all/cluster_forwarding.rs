@@ -343,3 +343,15 @@ fn the_status_names_a_node_with_another_failover_timeout() {
     cluster.start(1, &["--failover", "9000", "--join", &invitation]);
     until("the warning", || cluster.run(&["cluster"]).is_ok_and(|text| text.contains("the setting failover differs")));
 }
+
+#[test]
+fn a_runaway_script_ends_with_its_leader() {
+    let mut cluster = Cluster::new(&["--busy-reply-threshold", "300"]);
+    let (leader, follower) = leader_and_follower(&cluster);
+    let (mut runaway, mut other) = (connect(&cluster, follower, &[]), connect(&cluster, follower, &[]));
+    runaway.send(&["EVAL", "redis.call('set', 'k', 1) while true do end", "0"]).unwrap();
+    until("the leader is busy", || other.cmd("SET other 1").is_error());
+    cluster.nodes[leader].take().unwrap().kill();
+    assert_contains(next(&mut runaway), "busy-reply-threshold after a failover");
+    assert_eq!(other.integer("EXISTS k"), 0);
+}
