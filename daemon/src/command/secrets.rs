@@ -8,6 +8,7 @@ use super::table::{self, CommandEntry};
 use crate::command::spec::CommandGroup;
 
 pub const REDACTED: &[u8] = config::REDACTED.as_bytes();
+const SESSION_ID_LEN: usize = 16;
 const SESSION_SECRET_LEN: usize = 32;
 
 /// Returns the positions of the secret arguments, in ascending order.
@@ -26,7 +27,16 @@ pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize
         let is_after = |position: usize, distance| {
             position > distance && request.arg(position - distance).eq_ignore_ascii_case(b"session")
         };
-        (1..request.len()).filter(|at| is_after(*at, 2) || is_after(*at, 1) && is_misplaced(*at)).collect()
+        // An ID and a secret, after an option that may be misspelt.
+        let follows_id = |position: usize| {
+            let is_hex = |word: &[u8], len| word.len() == len && word.iter().all(u8::is_ascii_hexdigit);
+            position > 2
+                && is_hex(request.arg(position - 1), SESSION_ID_LEN)
+                && is_hex(request.arg(position), SESSION_SECRET_LEN)
+        };
+        (1..request.len())
+            .filter(|at| is_after(*at, 2) || is_after(*at, 1) && is_misplaced(*at) || follows_id(*at))
+            .collect()
     };
     match entry.full_name.as_str() {
         "auth" => (1..request.len()).collect(),
@@ -111,6 +121,7 @@ mod tests {
         assert_eq!(hidden(&format!("LOCK.ACQUIRE name SESSION {secret}")), [3]);
         assert_eq!(hidden(&format!("KEY.PUT key value SESSION {secret} 00ff")), [4, 5]);
         assert_eq!(hidden(&format!("SESSION.USE {secret} 00ff")), [1, 2]);
+        assert_eq!(hidden(&format!("LOCK.ACQUIRE name SESION 00000000000000ff {secret}")), [4]);
         assert!(hidden("TX.CALL 1").is_empty());
         assert!(hidden("GET auth").is_empty());
     }
