@@ -181,7 +181,7 @@ pub fn export(settings: &Settings, out: &mut dyn Write) -> Result<(u64, &'static
         Some(cause) => cause.clone().into(),
         None => Failure::new(exit::DISK, String::from_utf8_lossy(error.as_bytes()).trim_start_matches("ERR ")),
     })?;
-    if engine.stats().shards.iter().any(|shard| shard.damaged_blocks > 0) {
+    if client.skips_damaged_blocks() && engine.stats().shards.iter().any(|shard| shard.damaged_blocks > 0) {
         exit::warn("the file lacks the keys of damaged or unreadable blocks; `corering check` lists them");
     }
     engine.close()?;
