@@ -40,6 +40,9 @@ def test_the_contract_of_base_cache(caches: Any) -> None:
     assert cache.delete(2) and not cache.delete(2) and not cache.touch(2)
     assert cache.get_or_set("b", 1) == cache.get_or_set("b", lambda: 2) == 1
     assert cache.get_or_set("c", lambda: cache.set("c", "newer")) == "newer"
+    started = time.monotonic()
+    assert cache.get_or_set("nested", lambda: cache.get_or_set("nested", lambda: 1) + 1) == 1
+    assert time.monotonic() - started < 15, "it waited for its own lease"
     with pytest.raises(ValueError, match="not found"):
         cache.incr("x")
     with pytest.warns(CacheKeyWarning):

@@ -14,6 +14,7 @@ import pickle
 import threading
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Callable, Optional
 
@@ -40,6 +41,9 @@ from .keyspaces import Keyspace
 from .messages import logger
 from .operations import Operation
 from .settings import Condition
+
+# The keys whose defaults the caller is computing. A nested call must not wait for its own lease.
+_loading: ContextVar[tuple[bytes, ...]] = ContextVar("loading", default=())
 
 _DEFAULTS: dict[str, Any] = {
     "keyspace": "django",
@@ -285,17 +289,20 @@ class CoreringCache(BaseCache):  # type: ignore[misc]
 
     def get_or_set(self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: Optional[int] = None) -> Any:
         ttl = self._ttl(timeout)
-        if ttl == 0 or not callable(default):
-            return super().get_or_set(key, default, timeout, version)
         raw, loaded = self._key(key, version), None
+        if ttl == 0 or not callable(default) or raw in _loading.get():
+            return super().get_or_set(key, default, timeout, version)
         failures: list[Exception] = []
 
         def load() -> bytes:
+            outer = _loading.set((*_loading.get(), raw))
             try:
                 return _dump(default())
             except Exception as cause:
                 failures.append(cause)
                 raise
+            finally:
+                _loading.reset(outer)
 
         with self._calling():
             loaded = self._cache.get_or_load(raw, load, ttl=ttl)
