@@ -202,6 +202,12 @@ impl ClientInfo {
         self.watches.store(count, Ordering::Relaxed);
     }
 
+    /// In a cluster, its task then keeps a session at the leader.
+    pub fn mark_redirect_target(&self) {
+        self.set(ClientFlags::REDIRECT_TARGET, true);
+        self.mailbox.wake();
+    }
+
     /// Sets the receiver of invalidations. `None` if tracking is off.
     pub fn set_redirect(&self, redirect: Option<u64>) {
         self.redirect.store(redirect.map_or(-1, |id| id as i64), Ordering::Relaxed);

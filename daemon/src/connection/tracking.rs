@@ -9,6 +9,7 @@
 //! Costs: nothing while no client has tracking enabled. The engine reports changes only when one
 //! does (`corering_engine::Follower`).
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::hash::BuildHasher;
@@ -77,6 +78,11 @@ impl Tracker {
         self.redirected.as_ref().map(|all| std::mem::take(&mut *all.lock())).unwrap_or_default()
     }
 
+    /// The other client that gets the invalidations, if this engine can know it.
+    fn target(&self) -> Option<u64> {
+        Some(self.mode.redirect).filter(|id| *id != 0 && self.redirected.is_none())
+    }
+
     pub fn is_broken(&self) -> bool {
         self.is_broken.load(Ordering::Relaxed)
     }
@@ -101,6 +107,8 @@ pub struct Tracking {
     registry: Arc<Registry>,
     services: Arc<KeyspaceServices>,
     trackers: RwLock<HashMap<u64, Arc<Tracker>>>,
+    /// The number of trackers that redirect to each client.
+    targets: Mutex<HashMap<u64, usize>>,
     /// The BCAST clients of each prefix.
     broadcasts: RwLock<BTreeMap<Vec<u8>, Vec<Arc<Tracker>>>>,
     stripes: Vec<Mutex<Stripe>>,
@@ -124,6 +132,7 @@ impl Tracking {
             registry,
             services,
             trackers: RwLock::default(),
+            targets: Mutex::default(),
             broadcasts: RwLock::default(),
             stripes: (0..STRIPES).map(|_| Mutex::default()).collect(),
             hasher: DefaultHashBuilder::default(),
@@ -149,7 +158,8 @@ impl Tracking {
             Arc::new(Tracker { client: Arc::clone(info), mode, redirected, is_broken: AtomicBool::new(false) });
         let mut is_following = self.is_following.lock();
         // An earlier tracker is replaced without a gap, in which changes would go unreported.
-        self.trackers.write().insert(info.id, Arc::clone(&tracker));
+        let earlier = self.trackers.write().insert(info.id, Arc::clone(&tracker));
+        self.replace_target(earlier.as_deref(), Some(&tracker));
         let mut broadcasts = self.broadcasts.write();
         remove_prefixes(&mut broadcasts, info.id);
         for prefix in &tracker.mode.prefixes {
@@ -164,10 +174,29 @@ impl Tracking {
 
     pub fn disable(&self, info: &ClientInfo) {
         let _order = self.is_following.lock();
-        self.trackers.write().remove(&info.id);
+        let earlier = self.trackers.write().remove(&info.id);
+        self.replace_target(earlier.as_deref(), None);
         remove_prefixes(&mut self.broadcasts.write(), info.id);
         self.stripes_to_sweep.store(STRIPES, Ordering::Relaxed);
         self.update_client_info(info, None);
+    }
+
+    fn replace_target(&self, old: Option<&Tracker>, new: Option<&Tracker>) {
+        let mut targets = self.targets.lock();
+        if let Some(id) = new.and_then(Tracker::target) {
+            *targets.entry(id).or_default() += 1;
+            self.registry.find(id).inspect(|target| target.mark_redirect_target());
+        }
+        if let Some(Entry::Occupied(mut count)) = old.and_then(Tracker::target).map(|id| targets.entry(id)) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
+
+    pub fn is_target(&self, id: u64) -> bool {
+        self.targets.lock().contains_key(&id)
     }
 
     /// Updates the tracking fields of CLIENT LIST.

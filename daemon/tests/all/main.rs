@@ -24,6 +24,7 @@ mod cluster_maintenance;
 mod cluster_membership;
 mod cluster_operations;
 mod cluster_reads;
+mod cluster_redirect;
 mod cluster_replicas;
 mod cluster_storage;
 mod cold_reads;

@@ -66,7 +66,7 @@ frames! {
     SlotsEnd(u16) = 14,
     /// To a data group's leader: the client has changed this at another group.
     Inherited(Box<Inherited>) = 15,
-    /// To the node, before the first output of a channel. This and the rest, except `Caching`, need a grown cluster.
+    /// To the node, before the first output of a channel. This and the next three need a grown cluster.
     Opening(Opening) = 40,
     /// To the leader: continues a watch of another group, unless the session has it.
     Watch(Box<SavedWatch>) = 41,
@@ -79,6 +79,8 @@ frames! {
     /// From a data group through the node to the root group, which knows the target of `REDIRECT`:
     /// invalidated keys, or none for all.
     Invalidate(Vec<Vec<u8>>) = 45,
+    /// To the node: a client, perhaps of another node, redirects its invalidations to this one.
+    RedirectTarget(()) = 46,
 }
 
 pub fn encode(kind: Kind, channel: u64, body: &impl Wire, out: &mut Vec<u8>) {

@@ -25,6 +25,7 @@ use crate::connection::forwarding::frames::{Frame, Kind, Open};
 use crate::connection::forwarding::groups::id_offset;
 use crate::connection::forwarding::link::Link;
 use crate::connection::handle::Connection;
+use crate::connection::registry::ClientFlags;
 use crate::connection::thread::ServerThread;
 use crate::connection::transport::Transport;
 use crate::server::shard::ShardServer;
@@ -176,8 +177,21 @@ impl Downlink {
         session.change_subscriptions(open.subscriptions);
         session.serve_channel(Rc::clone(channel));
         session.restore(open.state).await;
+        // It may have missed invalidations while it had no session here.
+        if self.leader.shared.tracking.is_target(client.id) {
+            client.mark_redirect_target();
+            session.invalidate_cache();
+        }
         session.deliver().await;
+        let mut is_announced = false;
         while !session.is_closing() && !client.is_killed() && !self.is_ending() {
+            if !is_announced
+                && client.has(ClientFlags::REDIRECT_TARGET)
+                && self.thread.node.announces_redirect_targets()
+            {
+                channel.send(Kind::RedirectTarget, &());
+                is_announced = true;
+            }
             match channel.next_frame() {
                 Some(Frame::Context(context)) if self.await_admission(channel).await => session.set_context(context),
                 Some(Frame::Batch(batch)) => self.run_batch(&mut session, channel, batch).await,
@@ -189,7 +203,13 @@ impl Downlink {
                 client.mailbox.notified().await;
             }
         }
-        if !self.link.is_closed() && (session.is_closing() || client.is_killed()) {
+        let has_ended = !self.link.is_closed() && (session.is_closing() || client.is_killed());
+        let mut unhandled = std::iter::from_fn(|| channel.next_frame());
+        if client.redirect_target().is_some() && (!has_ended || unhandled.any(|it| matches!(it, Frame::Invalidate(_))))
+        {
+            session.invalidate_keys(&[]);
+        }
+        if has_ended {
             return channel.send(Kind::Close, &client.is_killed());
         }
         // The node may come back on another link.

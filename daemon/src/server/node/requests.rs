@@ -106,6 +106,13 @@ pub async fn serve(
         this.session.send_messages().await;
         this.session.shrink_buffers();
     }
+    // A target at another node stays connected, and could not tell that it gets nothing more.
+    if server.thread.shared.services.is_stopping()
+        && connection.info.redirect_target().is_some()
+        && this.forwarder.thread.node.announces_redirect_targets()
+    {
+        this.forwarder.redirect(&this.session, Vec::new());
+    }
     this.session.flush().await;
     connection.stream.send_close_notify().await;
     connection.stream.shutdown();
@@ -422,8 +429,7 @@ impl NodeConnection {
     async fn link_redirect_target(&self, request: Request<'_>) {
         let id = request.iter().skip_while(|arg| !arg.eq_ignore_ascii_case(b"redirect")).nth(1).and_then(parse_i64);
         let Some(target) = id.and_then(|id| self.session.registry().find(id.cast_unsigned())) else { return };
-        target.set(ClientFlags::REDIRECT_TARGET, true);
-        target.mailbox.wake();
+        target.mark_redirect_target();
         let (thread, started) = (&self.forwarder.thread, Instant::now());
         while target.id != self.session.info().id
             && !target.has(ClientFlags::LINKED)

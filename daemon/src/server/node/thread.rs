@@ -32,8 +32,11 @@ use crate::server::threads::ServingThreads;
 
 /// How long a new leader waits for the other nodes to restore their subscriptions.
 const SUBSCRIBER_WAIT: Duration = Duration::from_millis(500);
-/// Client ids start at the node's number times this, so they are unique in the cluster.
+/// Each node has a range of this many client ids, so they are unique in the cluster.
 const CLIENT_IDS_PER_NODE: u64 = 1_000_000_000_000;
+/// A process starts at a random multiple of this in the lower half of that range, because clients
+/// of other nodes may still redirect their invalidations to an id of the last one.
+const CLIENT_IDS_STEP: u64 = 1_000_000;
 /// The interval of checks that are needed only around a change of leader.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -58,6 +61,7 @@ impl NodeThreads {
     /// Returns once the threads accept clients.
     pub fn start(node: &Arc<Node>, shared: Arc<Shared>, sockets: Sockets) -> Result<NodeThreads, Failure> {
         let balance = Arc::new(ServingThreads::new(shared.thread_count));
+        let first_id = node.machine.random_u64() % (CLIENT_IDS_PER_NODE / 2 / CLIENT_IDS_STEP) * CLIENT_IDS_STEP;
         let mut commands = Vec::new();
         for (shard, bound) in shared.shards().zip(sockets.shards) {
             let ((sender, receiver), (started, listening)) = (unbounded(), mpsc::channel());
@@ -66,7 +70,9 @@ impl NodeThreads {
                 Box::pin(async move {
                     let local = Local { client: shared.engine.client(), executor, shard };
                     let follower = Rc::new(ServerThread::new(shared, local));
-                    let Some(thread) = NodeThread::new(own_node, Rc::clone(&follower)).map(Rc::new) else { return };
+                    let Some(thread) = NodeThread::new(own_node, Rc::clone(&follower), first_id).map(Rc::new) else {
+                        return;
+                    };
                     let server = ShardServer::new(follower, balance, Some(Rc::clone(&thread)));
                     let _ = started.send(server.listen(bound));
                     thread.run(server, receiver).await;
@@ -145,11 +151,13 @@ pub struct NodeThread {
     /// The last batch of each lane that is not in use.
     idle_lanes: RefCell<Vec<BatchId>>,
     forwards: Cell<bool>,
+    /// Where client ids start, within the node's range.
+    first_id: u64,
     pub relay: Rc<RelayWorker>,
 }
 
 impl NodeThread {
-    fn new(node: Arc<Node>, follower: Rc<ServerThread>) -> Option<NodeThread> {
+    fn new(node: Arc<Node>, follower: Rc<ServerThread>, first_id: u64) -> Option<NodeThread> {
         let (access, control) = (Arc::clone(&node.peers.access), follower.shared.control.clone());
         let admin = AdminService { node: Some(Arc::clone(&node)), access, control };
         Some(NodeThread {
@@ -163,6 +171,7 @@ impl NodeThread {
             downlinks: RefCell::default(),
             idle_lanes: RefCell::default(),
             forwards: Cell::new(false),
+            first_id,
         })
     }
 
@@ -269,7 +278,7 @@ impl NodeThread {
         if !self.forwards.get()
             && let Some(number) = self.node.number()
         {
-            self.follower.shared.registry.skip_ids_to(u64::from(number) * CLIENT_IDS_PER_NODE);
+            self.follower.shared.registry.skip_ids_to(u64::from(number) * CLIENT_IDS_PER_NODE + self.first_id);
             self.forwards.set(self.node.may_forward());
         }
         self.forwards.get()

@@ -122,7 +122,7 @@ impl Clients {
     }
 
     fn without_node(&self, reply: String) -> String {
-        self.all.values().fold(reply, |reply, (_, id)| reply.replace(&id.to_string(), &(id % IDS_PER_NODE).to_string()))
+        self.all.values().fold(reply, |reply, (_, id)| reply.replace(&id.to_string(), &(id % IDS_STEP).to_string()))
     }
 
     fn drain_all(&mut self, first: Option<&str>) -> Vec<String> {
@@ -140,12 +140,12 @@ impl Clients {
 }
 
 /// The client IDs of a cluster node start at a multiple of this.
-const IDS_PER_NODE: i64 = 1_000_000_000_000;
+const IDS_STEP: i64 = 1_000_000;
 
 /// Opens connections until both servers assign the same ID to their next client.
 fn align_client_ids(ours: u16, theirs: u16) {
     loop {
-        let id = |port| Client::connect(port).integer("CLIENT ID") % IDS_PER_NODE;
+        let id = |port| Client::connect(port).integer("CLIENT ID") % IDS_STEP;
         let (our_id, their_id) = (id(ours), id(theirs));
         match our_id.cmp(&their_id) {
             std::cmp::Ordering::Less => (our_id..their_id).for_each(|_| _ = id(ours)),

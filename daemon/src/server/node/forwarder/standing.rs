@@ -67,6 +67,7 @@ impl Forwarder {
         match frame {
             Frame::Opening(opening) => self.standing.opening = Some(opening),
             Frame::Invalidate(keys) => self.standing.redirected.push(keys),
+            Frame::RedirectTarget(()) => session.info().mark_redirect_target(),
             Frame::Echo(()) => self.remote.iter_mut().for_each(|it| it.echoes = it.echoes.saturating_sub(1)),
             _ => session.close_after_reply(),
         }
