@@ -475,6 +475,20 @@ impl Tracking {
     }
 }
 
+impl ClientInfo {
+    /// Tells the client that all keys may have changed.
+    pub fn invalidate_cache(&self) {
+        let form = match self.protocol() {
+            Protocol::Resp3 => InvalidationForm::Push,
+            Protocol::Resp2 if self.has(ClientFlags::REDIRECT_TARGET) && self.subscriptions() > 0 => {
+                InvalidationForm::Message
+            }
+            Protocol::Resp2 => return,
+        };
+        self.mailbox.put(form.write(&[]).into());
+    }
+}
+
 /// Whether a lookup of the key would wait for the disk.
 fn is_cold(client: &Client, keyspace: Keyspace, key: &[u8]) -> bool {
     !client.cold_ranges(keyspace, &[key], 0).is_empty()

@@ -128,6 +128,16 @@ impl ShardServer {
         self.connections.borrow().values().for_each(|connection| connection.info.mailbox.wake());
     }
 
+    /// Empties the caches that are filled over other connections than the one that gets their invalidations.
+    pub fn invalidate_shared_caches(&self) {
+        for client in self.connections.borrow().values().map(|connection| &connection.info) {
+            let gets_broadcasts = client.has(ClientFlags::BROADCASTS) && client.redirect_target().is_none();
+            if (gets_broadcasts || client.has(ClientFlags::REDIRECT_TARGET)) && !client.has(ClientFlags::FORWARDED) {
+                client.invalidate_cache();
+            }
+        }
+    }
+
     pub fn all_clients(&self, predicate: impl Fn(&ClientInfo) -> bool) -> bool {
         self.connections.borrow().values().all(|connection| predicate(&connection.info))
     }

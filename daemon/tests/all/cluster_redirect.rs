@@ -104,3 +104,19 @@ fn a_restarted_node_does_not_repeat_its_client_ids() {
     cluster.start(1, &[]);
     assert!(served_id(&cluster).abs_diff(before) > 100_000);
 }
+
+#[test]
+fn a_node_without_a_leader_keeps_emptying_the_caches_that_other_nodes_fill() {
+    let cluster = Cluster::new(&[]);
+    cluster.move_leader_to(0);
+    let mut pair = Pair::connect(&cluster, [1, 2], true);
+    pair.cache("key");
+    let mut broadcast = Client::connect(cluster.port(2));
+    broadcast.cmd("HELLO 3");
+    broadcast.ok("CLIENT TRACKING ON BCAST");
+    cluster.nodes[..2].iter().flatten().for_each(|node| node.signal("STOP"));
+    for _ in 0..3 {
+        pair.await_invalidation("key");
+        assert!(broadcast.raw_reply().unwrap().ends_with(b"invalidate\r\n_\r\n"));
+    }
+}

@@ -18,7 +18,7 @@ use crate::connection::pubsub::SubscriptionKind;
 use crate::connection::registry::ClientFlags;
 use crate::connection::session::Session;
 use crate::connection::thread::ServerThread;
-use crate::connection::tracking::{InvalidationForm, TrackingOptions};
+use crate::connection::tracking::TrackingOptions;
 use crate::connection::watches::SavedWatch;
 
 /// The state that commands may change both at the client's node and at the leader.
@@ -229,18 +229,6 @@ impl Session {
         self.info().set_watches(state.watches.len());
         self.info().set(ClientFlags::MONITOR, state.is_monitor);
         self.shared().tracking.update_client_info(self.info(), state.tracking.as_ref());
-    }
-
-    /// Tells the client that all keys may have changed.
-    pub fn invalidate_cache(&self) {
-        let form = match self.protocol() {
-            Protocol::Resp3 => InvalidationForm::Push,
-            Protocol::Resp2 if self.info().has(ClientFlags::REDIRECT_TARGET) && self.info().subscriptions() > 0 => {
-                InvalidationForm::Message
-            }
-            Protocol::Resp2 => return,
-        };
-        self.info().mailbox.put(form.write(&[]).into());
     }
 
     pub fn thread(&self) -> &Rc<ServerThread> {

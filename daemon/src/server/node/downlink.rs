@@ -180,7 +180,7 @@ impl Downlink {
         // It may have missed invalidations while it had no session here.
         if self.leader.shared.tracking.is_target(client.id) {
             client.mark_redirect_target();
-            session.invalidate_cache();
+            client.invalidate_cache();
         }
         session.deliver().await;
         let mut is_announced = false;

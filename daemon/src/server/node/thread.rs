@@ -37,6 +37,7 @@ const CLIENT_IDS_PER_NODE: u64 = 1_000_000_000_000;
 /// A process starts at a random multiple of this in the lower half of that range, because clients
 /// of other nodes may still redirect their invalidations to an id of the last one.
 const CLIENT_IDS_STEP: u64 = 1_000_000;
+const CUT_OFF_INVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval of checks that are needed only around a change of leader.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -178,6 +179,7 @@ impl NodeThread {
     async fn run(self: Rc<Self>, server: Rc<ShardServer>, mut commands: UnboundedReceiver<ThreadCommand>) {
         self.spawn(Rc::clone(&server).run_housekeeping());
         self.spawn(uplink::maintain(Rc::clone(&self), Rc::clone(&server), Rc::clone(&self.root_link)));
+        self.spawn(Rc::clone(&self).invalidate_while_cut_off(Rc::clone(&server)));
         if self.follower.shard.index() == 0 {
             self.spawn(super::switch_master::announce(Rc::clone(&self)));
         }
@@ -207,6 +209,16 @@ impl NodeThread {
                     server.count_connections();
                     server.wake_connections();
                 }
+            }
+        }
+    }
+
+    /// No invalidations arrive without a leader, while clients may go on reading at other nodes.
+    async fn invalidate_while_cut_off(self: Rc<Self>, server: Rc<ShardServer>) {
+        loop {
+            self.sleep(CUT_OFF_INVALIDATION_INTERVAL).await;
+            if self.leader().is_none() && self.root_link.uplink().is_none() {
+                server.invalidate_shared_caches();
             }
         }
     }

@@ -79,7 +79,7 @@ impl Forwarder {
 
     pub(super) fn invalidate_all(&mut self, session: &Session) {
         if self.is_root() || self.state.receives_invalidations() {
-            session.invalidate_cache();
+            session.info().invalidate_cache();
         } else if self.tracks() {
             self.standing.redirected.push(Vec::new());
         }
