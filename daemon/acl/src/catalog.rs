@@ -19,6 +19,8 @@ pub struct CatalogEntry {
 pub struct Extension {
     pub command: u32,
     pub equivalents: Vec<u32>,
+    /// Also needed for a request with a prefix, which reveals the names of keys.
+    pub prefix_equivalent: Option<u32>,
     /// The names by which a rule grants it even without them, such as `cache.get` and `@cache`.
     pub own_names: Vec<&'static str>,
 }

@@ -24,6 +24,8 @@ pub struct CommandRules {
     bits: Vec<u64>,
     /// The extensions that are denied despite their bit, because an equivalent command is denied.
     withheld: Vec<u32>,
+    /// Those that are denied only for a prefix.
+    withheld_for_prefixes: Vec<u32>,
     rules: Vec<Rule>,
     /// First arguments with which an otherwise denied command is allowed.
     first_args: Vec<(u32, Vec<u8>)>,
@@ -70,6 +72,10 @@ impl CommandRules {
             || !self.first_args.is_empty() && first_arg.is_some_and(is_allowed_arg)
     }
 
+    pub fn denies_prefixes(&self, command: u32) -> bool {
+        self.withheld_for_prefixes.contains(&command)
+    }
+
     /// Applies a rule. `name` is the rule without its sign.
     pub fn apply(&mut self, catalog: &Catalog, grants: bool, name: &str) -> Result<(), RuleError> {
         if let Some(category) = name.strip_prefix('@') {
@@ -101,14 +107,18 @@ impl CommandRules {
             }
         }
         self.record_rule(Rule { grants, name: name.to_ascii_lowercase() });
-        let withheld = catalog.extensions.iter().filter(|extension| self.withholds(extension));
-        self.withheld = withheld.map(|extension| extension.command).collect();
+        let withheld = |needed: fn(&Extension) -> &[u32]| {
+            let extensions = catalog.extensions.iter().filter(|extension| self.withholds(extension, needed(extension)));
+            Vec::from_iter(extensions.map(|extension| extension.command))
+        };
+        (self.withheld, self.withheld_for_prefixes) =
+            (withheld(|it| &it.equivalents), withheld(|it| it.prefix_equivalent.as_slice()));
         Ok(())
     }
 
-    fn withholds(&self, extension: &Extension) -> bool {
+    fn withholds(&self, extension: &Extension, needed: &[u32]) -> bool {
         let is_named = self.rules.iter().any(|rule| rule.grants && extension.own_names.contains(&rule.name.as_str()));
-        self.has(extension.command) && !is_named && !extension.equivalents.iter().all(|command| self.has(*command))
+        self.has(extension.command) && !is_named && !needed.iter().all(|command| self.has(*command))
     }
 
     /// Records a rule, and drops the earlier rules that it supersedes: those about the same name or

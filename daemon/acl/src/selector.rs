@@ -3,7 +3,7 @@
 
 use super::commands::CommandRules;
 use super::patterns::{ChannelPatterns, KeyPatterns};
-use super::{AclRequest, Catalog, DefaultChannels, PermissionError, RuleError};
+use super::{AclRequest, Catalog, DefaultChannels, KeyTarget, PermissionError, RuleError};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selector {
@@ -67,6 +67,10 @@ impl Selector {
     pub(super) fn check_permission(&self, catalog: &Catalog, request: &impl AclRequest) -> Result<(), PermissionError> {
         let command = request.command();
         if !self.commands.allows(command, request.first_arg()) && !catalog.is_always_allowed(command) {
+            return Err(PermissionError::Command);
+        }
+        if self.commands.denies_prefixes(command) && request.keys().any(|it| matches!(it.target, KeyTarget::Prefix(_)))
+        {
             return Err(PermissionError::Command);
         }
         if !self.keys.allows_all()

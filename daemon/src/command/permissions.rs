@@ -117,12 +117,13 @@ pub fn catalog() -> Arc<Catalog> {
 }
 
 fn extension(entry: &'static CommandEntry) -> Option<Extension> {
-    let index_of = |name: &&str| table::find(name.as_bytes()).expect("an equivalent is a command").index;
+    let index_of = |name: &&str| table::find_by_full_name(name.as_bytes()).expect("an equivalent is a command").index;
     let equivalents = Vec::from_iter(entry.command.equivalents.iter().map(index_of));
+    let prefix_equivalent = (entry.full_name == "key.watch").then(|| index_of(&"scan"));
     // Redis has no such category, so a rule that names it was written for Corering.
     let category = entry.command.categories.has(Categories::CACHE).then_some("@cache");
     let own_names = [entry.full_name.as_str()].into_iter().chain(category).collect();
-    (!equivalents.is_empty()).then_some(Extension { command: entry.index, equivalents, own_names })
+    (!equivalents.is_empty()).then_some(Extension { command: entry.index, equivalents, prefix_equivalent, own_names })
 }
 
 /// A command that the user may not run: the requested one, or the one wrapped in GUARD.

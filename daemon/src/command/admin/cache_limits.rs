@@ -18,6 +18,7 @@ use crate::connection::session::Session;
 pub const COMMANDS: &[Command] = &[
     Command::new("cache.limit", -3, CommandGroup::Server, "0.2.0", Handler::Async(limit))
         .flags(Flags::ADMIN.or(Flags::NOSCRIPT).or(Flags::NO_MULTI))
+        .equivalents(&["config|set"])
         .usage("(<db> | <keyspace-name>) (<bytes> <policy> | NONE)")
         .complexity("O(N) where N is the size of a database that had no limit")
         .summary("Sets or removes the size limit and eviction policy of one database.")

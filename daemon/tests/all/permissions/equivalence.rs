@@ -20,7 +20,7 @@ const DEL: &str = "DEL k";
 const SCAN: &str = "SCAN 0";
 
 /// Corering's commands on ordinary keys, and the Redis commands that give the same access.
-const EXTENSIONS: [(&str, &[&str]); 14] = [
+const EXTENSIONS: [(&str, &[&str]); 15] = [
     ("tx.get id k", &[GET]),
     ("tx.getforupdate id k", &[GET, SET]),
     ("tx.scan id", &[GET, SCAN]),
@@ -32,13 +32,14 @@ const EXTENSIONS: [(&str, &[&str]); 14] = [
     ("key.put k v", &[SET]),
     ("key.seq k v", &[SET]),
     ("key.watch k", &[GET]),
+    ("key.watch k PREFIX", &[GET, SCAN]),
     ("cache.get k", &[GET]),
     ("cache.fill k 1 v", &[SET]),
     ("cache.invalidate k", &[DEL]),
 ];
 /// These have data of their own.
 const OWN_FAMILIES: [&str; 5] = ["mq.", "saga.", "lock.", "session.", "read."];
-/// These reach no value, or only through a command that is checked itself. `CACHE.LIMIT` is in `@admin`.
+/// These reach no value, or only through a command that is checked itself. `CACHE.LIMIT` has a test of its own.
 const WITHOUT_VALUES: &str = "tx.begin tx.call tx.commit tx.fate tx.guard tx.info tx.prepared tx.release tx.rollback \
     tx.rollbackto tx.savepoint key.progress key.session key.unwatch cache.abandon cache.limit cache.stats";
 
@@ -107,14 +108,42 @@ fn own_commands_give_no_more_access_than_the_rule_gives_in_redis() {
 }
 
 #[test]
+fn own_admin_commands_reach_all_keys_only_if_the_rule_allows_that_in_redis() {
+    // Whoever has an invitation can join, and gets all keys. A limit can evict them.
+    let commands =
+        [("CLUSTER INVITE", "SYNC"), ("CLUSTER START", "SYNC"), ("CACHE.LIMIT 0 NONE", "CONFIG SET maxmemory 1")];
+    let Some(redis) = Redis::start(&[]) else { return };
+    let ((_server, mut ours), mut redis) = (start(), redis.client());
+    let own = &names(&mut ours, "COMMAND LIST") - &names(&mut redis, "COMMAND LIST");
+    let mut admin = &own & &names(&mut ours, "ACL CAT admin");
+    let without_keys = ["cluster|lead", "cluster|remove", "sentinel|failover", "session.kill"];
+    admin.retain(|name| !without_keys.contains(&&**name));
+    assert_eq!(Vec::from_iter(admin), ["cache.limit", "cluster|invite", "cluster|start"]);
+    let by_command = ["+cluster", "+@all -@dangerous +cluster", "+@all -sync", "+@all -config"].map(String::from);
+    for rules in rules_of(&mut redis).into_iter().chain(by_command) {
+        [&mut ours, &mut redis].into_iter().for_each(|it| it.ok(&format!("ACL SETUSER u reset {rules}")));
+        for (line, equivalent) in commands {
+            assert!(!allows(&mut ours, &[line]) || allows(&mut redis, &[equivalent]), "{rules}: {line}");
+        }
+    }
+    for rules in ["+@admin", "+cluster +cluster|invite +cluster|start +cache.limit"] {
+        ours.ok(&format!("ACL SETUSER u reset {rules}"));
+        assert!(allows(&mut ours, &commands.map(|(line, _)| line)), "{rules}");
+    }
+}
+
+#[test]
 fn library_calls_give_the_access_that_the_rule_gives_in_redis() {
     type Call = fn(&Connection) -> Result<()>;
-    let calls: [(&[&str], Call); 13] = [
+    let calls: [(&[&str], Call); 14] = [
         (&[GET], |db| db.get(MAIN, b"k").map(drop)),
         (&[GET], |db| db.multi_get(None, MAIN, &[b"k"]).map(drop)),
         (&[GET], |db| db.get_at(Some(&db.snapshot()?), MAIN, b"k").map(drop)),
         (&[GET], |db| in_transaction(db, |tx| tx.get(MAIN, b"k"))),
         (&[GET], |db| db.watch_selection(MAIN, WatchKeys::One(b"k".to_vec()).into(), Default::default()).map(drop)),
+        (&[GET, SCAN], |db| {
+            db.watch_selection(MAIN, WatchKeys::Prefix(b"k".to_vec()).into(), Default::default()).map(drop)
+        }),
         (&[GET, SET], |db| in_transaction(db, |tx| tx.get_for_update(MAIN, b"k").wait())),
         (&[GET, SCAN], |db| db.count(None, ScanRange::prefix(MAIN, b"k"), 1).map(drop)),
         (&[SET], |db| db.put(MAIN, b"k", b"1", WriteOptions::default()).wait().map(drop)),
@@ -138,8 +167,8 @@ fn library_calls_give_the_access_that_the_rule_gives_in_redis() {
         let db = connect(&server);
         for (at, (equivalents, call)) in calls.iter().enumerate() {
             let (is_ours, is_theirs) = (is_allowed(call(&db)), allows(&mut redis, equivalents));
-            // These three also need a command of their own, which the rule may lack.
-            assert!(is_ours == is_theirs || is_theirs && [4, 5, 8].contains(&at), "{rules}: call {at}: {is_ours}");
+            // These four also need a command of their own, which the rule may lack.
+            assert!(is_ours == is_theirs || is_theirs && [4, 5, 6, 9].contains(&at), "{rules}: call {at}: {is_ours}");
         }
     }
 }
