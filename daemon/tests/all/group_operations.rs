@@ -138,7 +138,13 @@ fn check_interrupted_backups(backup: &Path, target: &Path) {
         }
     }
     std::fs::write(complete, "").unwrap();
-    assert!(!tool(0, &["check"], &[backup]).contains("interrupted"));
+    assert!(!tool(0, &["check"], &[backup]).contains("the latest backup"));
+
+    // Parts of `--per-node` were copied over an earlier backup, but not the coordinator's, which has the marker.
+    let image = |prefix| backup.join("00000").join(name.replace("complete-", prefix));
+    std::fs::copy(image("image-"), image("image-9")).unwrap();
+    assert!(tool(0, &["check"], &[backup]).contains("a node's part of it is missing"));
+    std::fs::remove_file(image("image-9")).unwrap();
 }
 
 #[test]

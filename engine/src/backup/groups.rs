@@ -320,6 +320,15 @@ pub(crate) fn has_interrupted_backup(names: &[String]) -> bool {
     latest(STARTED) > latest(COMPLETE)
 }
 
+/// Whether a group has an image that is later than the latest complete backup.
+pub(crate) fn has_later_image(source: &Arc<dyn Fs>) -> Result<bool> {
+    let complete = latest(source)?;
+    let is_later = |name: &String| BackupId::of_file(BACKUP_ROOT_FILE, name) > complete;
+    let dirs = list(source, "")?.into_iter().filter(|name| is_group_dir(name));
+    // `read_groups` reports a directory that the backup needs and that cannot be read.
+    Ok(dirs.flat_map(|dir| list(source, &dir)).any(|names| names.iter().any(is_later)))
+}
+
 /// Returns the groups of the latest backup in the order of their slots, and the root group last.
 pub(crate) fn read_groups(source: &Arc<dyn Fs>) -> Result<Vec<GroupBackup>> {
     read_groups_of(source, require_complete(source)?)
