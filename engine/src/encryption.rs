@@ -3,7 +3,8 @@
 //! Set [`Options::encryption_key`] to create or open an encrypted database.
 //!
 //! Guards: the keyring is durable before anything is encrypted with it, and is never created next
-//! to existing data. A wrong key changes nothing.
+//! to existing data. A wrong key changes nothing. A copy gets the keyring that was unlocked, whatever
+//! has happened to the file since.
 //! Crash leaves: see docs/internals/encryption.md.
 
 use std::path::Path;
@@ -32,7 +33,7 @@ use crate::shard::recover::sync_dir;
 /// master key, or is `None` for a directory that is not encrypted.
 pub fn unlock(host: Arc<dyn Host>, key: Option<&EncryptionKey>) -> Result<Arc<dyn Host>> {
     match key {
-        Some(key) if host.fs().cipher().is_none() => Ok(attach(&host, &open_keyring(&host, key)?)),
+        Some(key) if host.fs().cipher().is_none() => Ok(open_keyring(&host, key)?.attach_to(&host)),
         _ => check_unlocked(&host.fs()).map(|()| host),
     }
 }
@@ -84,10 +85,10 @@ pub fn unlock_or_create(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Arc
     if read_keyring(&fs)?.is_none() && !has_data(&fs)? {
         return create_keyring(host, key);
     }
-    let keys = open_keyring(host, key)?;
+    let unlocked = open_keyring(host, key)?;
     // Its writer may have been killed before the sync.
     MirrorFile::load(&fs, Path::new(KEYRING_FILE))?;
-    Ok(attach(host, &keys))
+    Ok(unlocked.attach_to(host))
 }
 
 /// Replaces the master key of the closed database or the backup in `dir`. Only the keyring is
@@ -104,19 +105,19 @@ pub fn rotate_key_on(host: &Arc<dyn Host>, old: &EncryptionKey, new: &Encryption
     // Check before locking, which creates a file.
     open()?;
     let _lock = lock(&host.fs())?;
-    save_keys(host, new, &open()?)
+    save_keys(host, new, open()?.keys).map(drop)
 }
 
 /// Returns the cipher for files that never leave the directory.
 #[doc(hidden)]
 pub fn local_cipher(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Cipher> {
-    Ok(Cipher::new(&open_keyring(host, key)?.local, host))
+    Ok(Cipher::new(&open_keyring(host, key)?.keys.local, host))
 }
 
 /// Gives a new replica's directory the data key in its leader's keyring. Unless the directory has
 /// that key already, it must hold no data, and both keyrings must have the master key `key`.
 pub fn adopt_data_key(host: &Arc<dyn Host>, key: &EncryptionKey, leader: &Keyring) -> Result<()> {
-    let (fs, own) = (host.fs(), open_keyring(host, key)?);
+    let (fs, own) = (host.fs(), open_keyring(host, key)?.keys);
     if leader.data_key_id() == Cipher::new(&own.data, host).key_id() {
         return Ok(());
     }
@@ -125,7 +126,7 @@ pub fn adopt_data_key(host: &Arc<dyn Host>, key: &EncryptionKey, leader: &Keyrin
         return Err(Error::invalid(format!("{} holds the data of another cluster", fs.root().display())));
     }
     let shared = leader.open(&Cipher::new(key, host)).ok_or_else(|| KeyMismatch::Wrong.error("the leader".as_ref()))?;
-    save_keys(host, key, &Keys { data: shared.data, local: own.local })
+    save_keys(host, key, Keys { data: shared.data, local: own.local }).map(drop)
 }
 
 /// Reads a directory's keyring, which is still encrypted with the master key.
@@ -153,16 +154,22 @@ pub(crate) fn check_unlocked(fs: &Arc<dyn Fs>) -> Result<()> {
 /// Gives a locked directory new keys, and returns the host that uses them.
 pub(crate) fn create_keyring(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Arc<dyn Host>> {
     let random_key = || EncryptionKey::new(std::array::from_fn(|_| host.random_u64() as u8));
-    let keys = Keys { data: random_key(), local: random_key() };
-    save_keys(host, key, &keys).map(|()| attach(host, &keys))
+    Ok(save_keys(host, key, Keys { data: random_key(), local: random_key() })?.attach_to(host))
 }
 
 /// Gives a locked directory the keyring of the unlocked `from`, or none if that is not encrypted.
 pub(crate) fn copy_keyring(from: &Arc<dyn Fs>, to: &Arc<dyn Fs>) -> Result<()> {
-    match from.cipher() {
-        Some(_) => save_keyring(to, &read_keyring(from)?.ok_or_else(|| lost_keyring_error(from))?),
-        None => remove_keyring(to),
+    let Some(cipher) = from.cipher() else { return remove_keyring(to) };
+    let keyring = cipher.keyring().and_then(|bytes| Keyring::decode(bytes).ok());
+    let keyring = keyring.ok_or_else(|| lost_keyring_error(from))?;
+    if !read_keyring(from).is_ok_and(|stored| stored.as_ref() == Some(&keyring)) {
+        tracing::error!(
+            "{} is missing, damaged or replaced, so the next start may fail; copy it from {}",
+            from.root().join(KEYRING_FILE).display(),
+            to.root().display()
+        );
     }
+    save_keyring(to, &keyring)
 }
 
 pub(crate) fn remove_keyring(fs: &Arc<dyn Fs>) -> Result<()> {
@@ -185,14 +192,23 @@ fn has_data(fs: &Arc<dyn Fs>) -> Result<bool> {
     Ok(list(fs, "")?.iter().any(is_data) || is_backup(fs)?)
 }
 
-fn attach(host: &Arc<dyn Host>, keys: &Keys) -> Arc<dyn Host> {
-    Cipher::new(&keys.data, host).attach_to_host(host)
+/// A keyring, and the keys in it.
+struct Unlocked {
+    keyring: Keyring,
+    keys: Keys,
 }
 
-fn open_keyring(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Keys> {
+impl Unlocked {
+    fn attach_to(&self, host: &Arc<dyn Host>) -> Arc<dyn Host> {
+        Cipher::new(&self.keys.data, host).with_keyring(self.keyring.bytes()).attach_to_host(host)
+    }
+}
+
+fn open_keyring(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Unlocked> {
     let fs = host.fs();
     if let Some(keyring) = read_keyring(&fs)? {
-        return keyring.open(&Cipher::new(key, host)).ok_or_else(|| KeyMismatch::Wrong.error(&fs.root()));
+        let keys = keyring.open(&Cipher::new(key, host)).ok_or_else(|| KeyMismatch::Wrong.error(&fs.root()))?;
+        return Ok(Unlocked { keyring, keys });
     }
     let is_of_groups = is_cluster_backup(&list(&fs, "")?);
     if !has_data(&fs)? && !is_of_groups {
@@ -211,8 +227,9 @@ fn lost_keyring_error(fs: &Arc<dyn Fs>) -> Error {
     Error::corrupt(fs.root().join(KEYRING_FILE), 0, "the keyring is missing or empty; copy it from a backup")
 }
 
-fn save_keys(host: &Arc<dyn Host>, key: &EncryptionKey, keys: &Keys) -> Result<()> {
-    save_keyring(&host.fs(), &Keyring::new(&Cipher::new(key, host), keys, Cipher::new(&keys.data, host).key_id()))
+fn save_keys(host: &Arc<dyn Host>, key: &EncryptionKey, keys: Keys) -> Result<Unlocked> {
+    let keyring = Keyring::new(&Cipher::new(key, host), &keys, Cipher::new(&keys.data, host).key_id());
+    save_keyring(&host.fs(), &keyring).map(|()| Unlocked { keyring, keys })
 }
 
 fn save_keyring(fs: &Arc<dyn Fs>, keyring: &Keyring) -> Result<()> {

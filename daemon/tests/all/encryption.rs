@@ -289,6 +289,38 @@ fn the_keyring_of_another_database_is_not_damage() {
 }
 
 #[test]
+fn a_backup_gets_the_keyring_that_the_server_has_unlocked() {
+    for is_grown in [false, true] {
+        let home = tempfile::tempdir().unwrap();
+        let [key, retired] = ["some.key", "retired.key"].map(|name| new_key(home.path(), name));
+        let [foreign, outdated, backup] = ["foreign", "outdated", "backup"].map(|name| home.path().join(name));
+        assert!(Server::start_in(&foreign, &[FLAG, &key]).stop().success());
+        let mut cluster = Cluster::unstarted(&["--groups-per-node", "1"]);
+        cluster.start(0, &[FLAG, &key]);
+        write(&mut Client::connect(cluster.port(0)), 0);
+        if is_grown {
+            cluster.invitation("start");
+            cluster.run(&["cluster", "grow"]).unwrap();
+        }
+        let (dir, keyring) = (text(&cluster.dir(0)), cluster.dir(0).join("keyring"));
+        run(&["backup", &dir, &text(&outdated)]);
+        run(&["encryption", "rotate", &text(&outdated), "--old-key-file", &key, "--new-key-file", &retired]);
+        assert!(!cluster.logs().contains("keyring"), "{}", cluster.logs());
+        for replacement in [Some(&foreign), Some(&outdated), None] {
+            std::fs::remove_file(&keyring).unwrap();
+            replacement.inspect(|from| _ = std::fs::copy(from.join("keyring"), &keyring).unwrap());
+            run(&["backup", &dir, &text(&backup)]);
+            run(&["check", &text(&backup), FLAG, &key]);
+        }
+        assert!(cluster.logs().contains("keyring is missing, damaged or replaced"), "{}", cluster.logs());
+        cluster.stop(0);
+        std::fs::copy(backup.join("keyring"), &keyring).unwrap();
+        cluster.start(0, &[FLAG, &key]);
+        verify(&mut Client::connect(cluster.port(0)), 1);
+    }
+}
+
+#[test]
 fn a_slip_in_naming_the_key_is_reported_before_the_start() {
     let home = tempfile::tempdir().unwrap();
     let [key, other] = ["key", "other"].map(|name| new_key(home.path(), name));

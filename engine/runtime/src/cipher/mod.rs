@@ -54,6 +54,7 @@ pub enum Purpose {
 pub struct Cipher {
     key: Arc<hmac::Key>,
     random: Arc<dyn Fn() -> u64 + Send + Sync>,
+    keyring: Option<Arc<[u8]>>,
 }
 
 impl Cipher {
@@ -64,7 +65,18 @@ impl Cipher {
 
     /// Outside of tests, `random` must be a cryptographic source.
     pub fn with_random(key: &EncryptionKey, random: impl Fn() -> u64 + Send + Sync + 'static) -> Cipher {
-        Cipher { key: Arc::new(hmac::Key::new(hmac::HMAC_SHA256, key.expose())), random: Arc::new(random) }
+        let key = Arc::new(hmac::Key::new(hmac::HMAC_SHA256, key.expose()));
+        Cipher { key, random: Arc::new(random), keyring: None }
+    }
+
+    /// Remembers the encrypted record that the key came from.
+    #[must_use]
+    pub fn with_keyring(self, keyring: &[u8]) -> Cipher {
+        Cipher { keyring: Some(keyring.into()), ..self }
+    }
+
+    pub fn keyring(&self) -> Option<&[u8]> {
+        self.keyring.as_deref()
     }
 
     /// Identifies the key without revealing it.
