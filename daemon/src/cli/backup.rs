@@ -262,6 +262,11 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
                 .map_err(with_hint)?
         }
     };
+    // The restore is complete, so a failure to look is not reported.
+    let later = unlock_dir(&backup_dir, key.as_ref()).and_then(|host| backup::describe_later_backup(&host.fs()));
+    if let Ok(Some(cause)) = later {
+        exit::warn(&format!("{cause}; the one before it was restored"));
+    }
     if report.lost_ranges > 0 {
         exit::warn(&format!(
             "{} key ranges were lost with damaged blocks before the backup was taken; `corering check` lists them",

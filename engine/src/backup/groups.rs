@@ -315,18 +315,31 @@ pub(crate) fn require_complete(source: &Arc<dyn Fs>) -> Result<BackupId> {
 }
 
 /// Whether the latest backup that was started among these entries is not complete.
-pub(crate) fn has_interrupted_backup(names: &[String]) -> bool {
+fn has_interrupted_backup(names: &[String]) -> bool {
     let latest = |kind| names.iter().filter_map(|name| BackupId::of_file(kind, name)).max();
     latest(STARTED) > latest(COMPLETE)
 }
 
 /// Whether a group has an image that is later than the latest complete backup.
-pub(crate) fn has_later_image(source: &Arc<dyn Fs>) -> Result<bool> {
+fn has_later_image(source: &Arc<dyn Fs>) -> Result<bool> {
     let complete = latest(source)?;
     let is_later = |name: &String| BackupId::of_file(BACKUP_ROOT_FILE, name) > complete;
     let dirs = list(source, "")?.into_iter().filter(|name| is_group_dir(name));
     // `read_groups` reports a directory that the backup needs and that cannot be read.
     Ok(dirs.flat_map(|dir| list(source, &dir)).any(|names| names.iter().any(is_later)))
+}
+
+/// Says why the latest complete backup is not the latest one, if it is not.
+#[doc(hidden)]
+pub fn describe_later_backup(source: &Arc<dyn Fs>) -> Result<Option<&'static str>> {
+    let names = list(source, "")?;
+    Ok(if has_interrupted_backup(&names) {
+        Some("the latest backup was interrupted, so repeat it")
+    } else if is_cluster_backup(&names) && has_later_image(source)? {
+        Some("the latest backup has failed, or a node's part of it is missing")
+    } else {
+        None
+    })
 }
 
 /// Returns the groups of the latest backup in the order of their slots, and the root group last.
@@ -371,7 +384,7 @@ mod tests {
         rotate_key_on(&sim.host(), &old, &new).unwrap();
         let mut later = earlier.target.clone();
         later.id.unix_ms += 1;
-        later.remove_earlier(&*node).unwrap();
+        later.remove_earlier(&*unlock(sim.host(), Some(&new)).unwrap()).unwrap();
         assert_eq!([old, new].map(|key| unlock(sim.host_at("part"), Some(&key)).is_ok()), [false, true]);
     }
 }

@@ -29,7 +29,7 @@ use corering_lsm::table_set::{Run, TableSet, open_table};
 use corering_lsm::{KeyOrder, MemWriter, NewVersion};
 use corering_runtime::{Executor, Fs, Host};
 
-use super::groups::{GroupBackup, last_issued, note_issued, read_groups};
+use super::groups::{GroupBackup, describe_later_backup, last_issued, note_issued, read_groups};
 use super::prepared_parts::PreparedParts;
 use super::restore::{begin_restore, finish_restore, restored_env};
 use super::{RestoreReport, TableCopier, backup_table_path, open_backup_table, restored_superblock};
@@ -44,6 +44,9 @@ pub(super) async fn restore(
     host: &Arc<dyn Host>,
 ) -> Result<RestoreReport> {
     let (mut groups, copier) = (read_groups(source)?, TableCopier::urgent(Rc::clone(executor), &host.clock()));
+    if let Some(cause) = describe_later_backup(source)? {
+        tracing::warn!("{}: {cause}; restoring the one before it", source.root().display());
+    }
     note_issued(&mut groups, issued);
     for GroupBackup { dir, image, .. } in &groups {
         for table in image.tables() {

@@ -27,10 +27,10 @@ mod workers;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use groups::{BackupTarget, ClusterBackup, ClusterBackupOptions, GroupCapture, ROOT_GROUP_DIR};
-pub(crate) use groups::{
-    has_interrupted_backup, has_later_image, is_cluster_backup, is_group_dir, read_groups, require_complete,
+pub use groups::{
+    BackupTarget, ClusterBackup, ClusterBackupOptions, GroupCapture, ROOT_GROUP_DIR, describe_later_backup,
 };
+pub(crate) use groups::{is_cluster_backup, is_group_dir, read_groups, require_complete};
 pub(crate) use merge::merge_groups;
 pub use replicas::GroupImages;
 pub(crate) use restore::{

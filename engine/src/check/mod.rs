@@ -39,7 +39,7 @@ use corering_runtime::{Fs, Host, LockError, OpenMode};
 use corering_txn::outcome;
 use corering_wal::journal_file::JournalContents;
 
-use crate::backup::{BACKUP_ROOT_FILE, has_interrupted_backup, has_later_image, is_cluster_backup, require_complete};
+use crate::backup::{BACKUP_ROOT_FILE, describe_later_backup, is_cluster_backup, require_complete};
 use crate::copy_detector;
 use crate::encryption::{EncryptionKey, check_keyring, check_unlocked, unlock};
 
@@ -99,21 +99,12 @@ pub async fn check_on(host: Arc<dyn Host>, progress: &mut dyn FnMut(CheckProgres
     }
     let names = crate::backup::list(&fs, "")?;
     let has = |wanted| names.iter().any(|name| name == wanted);
-    if has_interrupted_backup(&names) {
-        out.note(
-            fs.root(),
-            "the latest backup was interrupted, so repeat it; the one before it is checked, and a restore uses that",
-        );
+    if let Some(cause) = describe_later_backup(&fs)? {
+        out.note(fs.root(), format!("{cause}; the one before it is checked, and a restore uses that"));
     }
     if is_cluster_backup(&names) {
         let _lock = lock_to_read(&fs)?;
         require_complete(&fs)?;
-        if !has_interrupted_backup(&names) && has_later_image(&fs)? {
-            out.note(
-                fs.root(),
-                "the latest backup has failed, or a node's part of it is missing; the one before it is checked, and a restore uses that",
-            );
-        }
         groups::check_backup(&fs, &mut out);
         return Ok(out.report);
     }
