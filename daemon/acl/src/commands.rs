@@ -106,7 +106,7 @@ impl CommandRules {
                 self.set_allowed(catalog, command, grants);
             }
         }
-        self.record_rule(Rule { grants, name: name.to_ascii_lowercase() });
+        self.record_rule(catalog, Rule { grants, name: name.to_ascii_lowercase() });
         let withheld = |needed: fn(&Extension) -> &[u32]| {
             let extensions = catalog.extensions.iter().filter(|extension| self.withholds(extension, needed(extension)));
             Vec::from_iter(extensions.map(|extension| extension.command))
@@ -122,11 +122,13 @@ impl CommandRules {
     }
 
     /// Records a rule, and drops the earlier rules that it supersedes: those about the same name or
-    /// a part of it.
-    fn record_rule(&mut self, rule: Rule) {
+    /// a part of it. Granting a command does not supersede the grant of an extension among its parts.
+    fn record_rule(&mut self, catalog: &Catalog, rule: Rule) {
         let is_part =
             |other: &str| other.strip_prefix(&rule.name).is_some_and(|rest| rest.is_empty() || rest.starts_with('|'));
-        self.rules.retain(|other| !is_part(&other.name));
+        let is_extension = |name: &str| catalog.extensions.iter().any(|it| it.own_names.contains(&name));
+        let stays = |other: &Rule| rule.grants && other.grants && other.name != rule.name && is_extension(&other.name);
+        self.rules.retain(|other| !is_part(&other.name) || stays(other));
         self.rules.push(rule);
     }
 }

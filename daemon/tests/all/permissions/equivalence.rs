@@ -126,7 +126,7 @@ fn own_admin_commands_reach_all_keys_only_if_the_rule_allows_that_in_redis() {
             assert!(!allows(&mut ours, &[line]) || allows(&mut redis, &[equivalent]), "{rules}: {line}");
         }
     }
-    for rules in ["+@admin", "+cluster +cluster|invite +cluster|start +cache.limit"] {
+    for rules in ["+@admin", "+cluster|invite +cluster +cluster|start +cache.limit"] {
         ours.ok(&format!("ACL SETUSER u reset {rules}"));
         assert!(allows(&mut ours, &commands.map(|(line, _)| line)), "{rules}");
     }
