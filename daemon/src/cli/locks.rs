@@ -39,6 +39,9 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     };
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64);
     let output = if matches.get_flag("json") { format!("{:#}\n", to_json(&list)) } else { format_text(&list, now_ms) };
+    if list.as_array().is_some_and(|locks| locks.len() == count as usize) {
+        exit::warn(&format!("only the first {count} locks are shown and counted; raise --count to see any others"));
+    }
     exit::print(format_args!("{output}"))
 }
 

@@ -687,6 +687,10 @@ fn the_locks_subcommand_shows_holders_and_waiters() {
     assert_eq!(json[0]["name"], "other");
     assert_eq!(json[0]["holders"][0]["label"], "printer");
     assert_eq!(json.as_array().unwrap().len(), 1);
+    for (count, is_cut) in [("1", true), ("3", false)] {
+        let said = String::from_utf8(run(&["--port", &port, "--count", count], "secret").stderr).unwrap();
+        assert_eq!(said.contains("raise --count"), is_cut, "{said}");
+    }
     let refused = run(&["--port", &port], "wrong");
     assert!(String::from_utf8_lossy(&refused.stderr).contains("WRONGPASS") && refused.status.code() == Some(1));
     assert_eq!(run(&["--port", "1"], "x").status.code(), Some(1));
