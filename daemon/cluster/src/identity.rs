@@ -101,6 +101,7 @@ impl NodeIdentity {
     /// Like [`NodeIdentity::load_or_create`], for the one process that may change the directory.
     pub(super) fn lock_and_load(dir: &NodeDir) -> Result<(DirectoryLock, NodeIdentity), Failure> {
         NodeIdentity::load_or_create(dir)?;
+        let dir = &dir.with_local_key()?;
         Ok((DirectoryLock::acquire(dir)?, NodeIdentity::load_or_create(dir)?))
     }
 

@@ -23,11 +23,14 @@ use super::identity::{hex, unhex};
 
 const NEEDS_KEY: &str = "the cluster is encrypted: start this node with the same encryption-key-file";
 const NOT_ENCRYPTED: &str = "the cluster is not encrypted: start this node without an encryption key";
+const OTHER_KEYRING: &str = "; perhaps `keyring` is another node's: copy it from a backup that this node has made";
 
 #[derive(Clone)]
 pub struct NodeDir {
     path: PathBuf,
     key: Option<EncryptionKey>,
+    /// See [`NodeDir::with_local_key`].
+    local_cipher: Option<Cipher>,
 }
 
 impl std::ops::Deref for NodeDir {
@@ -40,7 +43,7 @@ impl std::ops::Deref for NodeDir {
 
 impl NodeDir {
     pub fn new(path: impl Into<PathBuf>, key: Option<EncryptionKey>) -> NodeDir {
-        NodeDir { path: path.into(), key }
+        NodeDir { path: path.into(), key, local_cipher: None }
     }
 
     pub fn of(settings: &Settings) -> NodeDir {
@@ -86,7 +89,15 @@ impl NodeDir {
         }
     }
 
+    /// Reads the key of the file `node` once, so that a keyring that is lost or replaced later cannot change it.
+    pub(crate) fn with_local_key(&self) -> Result<NodeDir> {
+        Ok(NodeDir { local_cipher: self.local_cipher()?, ..self.clone() })
+    }
+
     fn local_cipher(&self) -> Result<Option<Cipher>> {
+        if self.local_cipher.is_some() {
+            return Ok(self.local_cipher.clone());
+        }
         self.key.as_ref().map(|key| encryption::local_cipher(&self.machine()?, key)).transpose()
     }
 
@@ -94,11 +105,15 @@ impl NodeDir {
         Ok(encrypted_record::encode(self.local_cipher()?.as_ref(), Path::new(NODE_FILE), content).into_owned())
     }
 
-    pub(crate) fn decode_node_file(&self, stored: Vec<u8>) -> Result<Vec<u8>> {
+    pub fn decode_node_file(&self, stored: Vec<u8>) -> Result<Vec<u8>> {
         if self.is_encrypted() && !encrypted_record::is_encrypted(&stored) && !self.join(KEYRING_FILE).exists() {
             return Err(KeyMismatch::NotEncrypted.error(self));
         }
-        encrypted_record::decode(self.local_cipher()?.as_ref(), self, Path::new(NODE_FILE), stored)
+        let cipher = self.local_cipher()?;
+        encrypted_record::decode(cipher.as_ref(), self, Path::new(NODE_FILE), stored).map_err(|error| match error {
+            Error::Corrupt { path, offset, what } => Error::corrupt(path, offset, format!("{what}{OTHER_KEYRING}")),
+            error => error,
+        })
     }
 
     /// Takes the data key from the leader's reply to a join request.

@@ -88,6 +88,13 @@ pub fn run_check(matches: &ArgMatches) -> Result<(), Failure> {
     if !is_empty(MEMBER_FILE) && is_empty(NODE_FILE) {
         report.damages.push(check::Damage { path: dir.join(NODE_FILE), offset: 0, what: LOST_IDENTITY.to_owned() });
     }
+    // The engine has already reported a damaged keyring.
+    if report.damages.is_empty()
+        && let Ok(stored) = std::fs::read(dir.join(NODE_FILE))
+        && let Err(Error::Corrupt { path, offset, what }) = NodeDir::new(dir.clone(), key).decode_node_file(stored)
+    {
+        report.damages.push(check::Damage { path, offset, what });
+    }
     let printed = if matches.get_flag("json") {
         exit::print(format_args!("{}\n", check_json(&report)))
     } else {

@@ -312,11 +312,51 @@ fn a_backup_gets_the_keyring_that_the_server_has_unlocked() {
             run(&["backup", &dir, &text(&backup)]);
             run(&["check", &text(&backup), FLAG, &key]);
         }
-        assert!(cluster.logs().contains("keyring is missing, damaged or replaced"), "{}", cluster.logs());
+        until("it is logged", || cluster.logs().contains("keyring is missing, damaged or replaced"));
         cluster.stop(0);
         std::fs::copy(backup.join("keyring"), &keyring).unwrap();
         cluster.start(0, &[FLAG, &key]);
         verify(&mut Client::connect(cluster.port(0)), 1);
+    }
+}
+
+#[test]
+fn a_running_node_saves_its_identity_with_the_key_that_it_started_with() {
+    let home = tempfile::tempdir().unwrap();
+    let [foreign, right] = ["foreign", "right"].map(|name| home.path().join(name));
+    let (key, mut cluster) = (new_key(home.path(), "some.key"), Cluster::unstarted(&[]));
+    assert!(Server::start_in(&foreign, &[FLAG, &key]).stop().success());
+    cluster.start(0, &[FLAG, &key]);
+    cluster.invitation("start");
+    until("users are shared", || cluster.logs().contains("now apply to all nodes"));
+    let (keyring, node) = (cluster.dir(0).join("keyring"), cluster.dir(0).join("node"));
+    for (user, replacement) in [("first", Some(foreign.join("keyring"))), ("second", None)] {
+        std::fs::rename(&keyring, &right).unwrap();
+        replacement.inspect(|from| _ = std::fs::copy(from, &keyring).unwrap());
+        let before = node.metadata().unwrap().len();
+        Client::connect(cluster.port(0)).ok(&format!("ACL SETUSER {user}"));
+        until("the user is saved", || node.metadata().unwrap().len() > before);
+        cluster.stop(0);
+        std::fs::rename(&right, &keyring).unwrap();
+        cluster.start(0, &[FLAG, &key]);
+        until("it serves", || !Client::connect(cluster.port(0)).cmd("SET key 1").is_error());
+    }
+}
+
+#[test]
+fn the_keyring_of_another_node_is_named() {
+    let home = tempfile::tempdir().unwrap();
+    let (key, mut cluster) = (new_key(home.path(), "some.key"), Cluster::unstarted(&[]));
+    cluster.start(0, &[FLAG, &key]);
+    let invitation = cluster.invitation("start");
+    cluster.start(1, &[FLAG, &key, "--join", &invitation]);
+    cluster.stop(1);
+    run(&["check", &text(&cluster.dir(1)), FLAG, &key]);
+    std::fs::copy(cluster.dir(0).join("keyring"), cluster.dir(1).join("keyring")).unwrap();
+    let checked = corering(&["check", &text(&cluster.dir(1)), FLAG, &key]);
+    let (status, log) = Server::try_start_in(&cluster.dir(1), &[FLAG, &key]).err().expect("it is refused");
+    for (status, said) in [(checked.status, format!("{checked:?}")), (status, log)] {
+        assert!(status.code() == Some(2) && said.contains("`keyring` is another node"), "{status}: {said}");
     }
 }
 
