@@ -171,3 +171,19 @@ fn no_tool_or_library_takes_an_interrupted_import_for_complete() {
         assert_eq!(output.status.code(), Some(if is_interrupted { 2 } else { 0 }), "{output:?}");
     }
 }
+
+#[test]
+fn check_does_not_take_a_lack_of_open_files_for_damage() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("data");
+    let mut server = Server::start_in(&dir, &SMALL);
+    put(&mut server.client(), 0..2_000);
+    assert!(server.stop().success());
+    let check = |limit| {
+        let script = format!("ulimit -n {limit}; exec \"$0\" check \"$1\"");
+        Command::new("sh").args(["-c", &script, env!("CARGO_BIN_EXE_corering")]).arg(&dir).output().unwrap()
+    };
+    let outputs = [4, 5, 6, 7, 8, 64].map(check);
+    let statuses = outputs.each_ref().map(|output| output.status.code());
+    assert!(statuses.contains(&Some(4)) && !statuses.contains(&Some(2)) && statuses[5] == Some(0), "{outputs:?}");
+}

@@ -227,6 +227,13 @@ impl Error {
         }
     }
 
+    /// Returns whether the process lacked a right or a resource, which says nothing about the file.
+    #[doc(hidden)]
+    pub fn is_denied_by_system(&self) -> bool {
+        let Error::Io { source, .. } = self else { return false };
+        matches!(source.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::EACCES | libc::EPERM))
+    }
+
     /// Returns whether the disk is full or a disk quota is exhausted.
     pub fn is_no_space(&self) -> bool {
         match self {

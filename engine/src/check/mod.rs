@@ -81,9 +81,9 @@ pub async fn check_with_key_on(
     match unlock(host, key) {
         // Nothing else can be read without the keyring.
         Err(error @ (Error::Corrupt { .. } | Error::Incompatible { .. })) => {
-            let mut out = Findings { report: CheckReport::default(), bytes_read: 0, progress };
+            let mut out = Findings::new(progress);
             out.report_error(error);
-            Ok(out.report)
+            out.finish()
         }
         unlocked => check_on(unlocked?, progress).await,
     }
@@ -92,7 +92,7 @@ pub async fn check_with_key_on(
 /// Like [`check`], for the database of a host, real or simulated. All its reads block.
 pub async fn check_on(host: Arc<dyn Host>, progress: &mut dyn FnMut(CheckProgress)) -> Result<CheckReport> {
     let fs = host.fs();
-    let mut out = Findings { report: CheckReport::default(), bytes_read: 0, progress };
+    let mut out = Findings::new(progress);
     check_unlocked(&fs)?;
     if fs.cipher().is_some() {
         root::check_mirrored(&fs, Path::new(KEYRING_FILE), &mut out);
@@ -106,19 +106,19 @@ pub async fn check_on(host: Arc<dyn Host>, progress: &mut dyn FnMut(CheckProgres
         let _lock = lock_to_read(&fs)?;
         require_complete(&fs)?;
         groups::check_backup(&fs, &mut out);
-        return Ok(out.report);
+        return out.finish();
     }
     if has(BACKUP_ROOT_FILE) && !has(SUPERBLOCK_FILE) {
         let _lock = lock_to_read(&fs)?;
         backup::check(&fs, &mut out);
-        return Ok(out.report);
+        return out.finish();
     }
     let _lock = lock(&fs)?;
     check_database(&fs, &mut out).await;
     if has(GROUPS_DIR) {
         groups::check_replicas(&*host, &mut out).await?;
     }
-    Ok(out.report)
+    out.finish()
 }
 
 async fn check_database(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) {
@@ -236,9 +236,19 @@ struct Findings<'a> {
     report: CheckReport,
     bytes_read: u64,
     progress: &'a mut dyn FnMut(CheckProgress),
+    /// The first error that makes the check incomplete, but is no damage.
+    obstacle: Option<Error>,
 }
 
 impl Findings<'_> {
+    fn new(progress: &mut dyn FnMut(CheckProgress)) -> Findings<'_> {
+        Findings { report: CheckReport::default(), bytes_read: 0, progress, obstacle: None }
+    }
+
+    fn finish(self) -> Result<CheckReport> {
+        self.obstacle.map_or(Ok(self.report), Err)
+    }
+
     fn damage(&mut self, path: impl Into<PathBuf>, offset: u64, what: impl Into<String>) {
         self.report.damages.push(Damage { path: path.into(), offset, what: what.into() });
     }
@@ -250,6 +260,7 @@ impl Findings<'_> {
     /// Reports an error from one of the engine's readers as damage.
     fn report_error(&mut self, error: Error) {
         match error {
+            error if error.is_denied_by_system() => _ = self.obstacle.get_or_insert(error),
             Error::Corrupt { path, offset, what } => self.damage(path, offset, what),
             Error::Io { op, path, offset, source } => {
                 self.damage(path, offset.unwrap_or(0), format!("cannot {op} it: {source}"));
