@@ -79,7 +79,9 @@ pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKi
         }
     }
     for number in expired {
-        let text = format!("the TLS certificate of node {number} has expired: library clients fail while it leads");
+        let text = format!(
+            "the TLS certificate of node {number} has expired or is not valid yet: library clients fail while it leads"
+        );
         problems.insert((number, ProblemKind::ExpiredCertificate), text);
     }
     for (number, cause) in faulty {

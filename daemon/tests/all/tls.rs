@@ -577,6 +577,33 @@ fn a_trusted_server_certificate_vouches_for_no_other() {
 }
 
 #[test]
+fn the_dates_of_the_certificate_and_of_its_issuer_count() {
+    let (ca, past, current, future) = (TestCa::new(), (2000, 2001), (2000, 4000), (3000, 4000));
+    let params = |name: &str, (from, to)| {
+        let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
+        params.distinguished_name.push(rcgen::DnType::CommonName, name);
+        (params.not_before, params.not_after) = (rcgen::date_time_ymd(from, 1, 1), rcgen::date_time_ymd(to, 1, 1));
+        params
+    };
+    for (own, of_issuer) in [(current, current), (future, current), (current, past), (current, future)] {
+        let mut issuer = params("intermediate", of_issuer);
+        issuer.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let issuer = CertifiedIssuer::signed_by(issuer, KeyPair::generate().unwrap(), &ca.issuer).unwrap();
+        let key = KeyPair::generate().unwrap();
+        let files = ["crt", "key"].map(|name| ca.path(name).display().to_string());
+        let certificate = params("localhost", own).signed_by(&key, &issuer).unwrap();
+        std::fs::write(&files[0], certificate.pem() + &issuer.pem()).unwrap();
+        std::fs::write(&files[1], key.serialize_pem()).unwrap();
+        let mut cluster = Cluster::unstarted(&[]);
+        cluster.start(0, &flags("optional", &files)[..6]);
+        until("the log is written", || cluster.logs().contains("ready on"));
+        let is_accepted = ca.client(cluster.nodes[0].as_ref().unwrap(), "localhost", None).is_ok();
+        assert_eq!(is_accepted, (own, of_issuer) == (current, current));
+        assert_eq!(cluster.logs().contains("tls-cert-file has expired"), !is_accepted, "{own:?}, {of_issuer:?}");
+    }
+}
+
+#[test]
 fn the_log_and_the_status_name_an_expired_certificate() {
     let files = ["crt", "key"].map(|end| format!("{}/tests/certificates/expired.{end}", env!("CARGO_MANIFEST_DIR")));
     let mut cluster = crate::common::cluster::Cluster::unstarted(&[]);

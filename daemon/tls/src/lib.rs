@@ -4,6 +4,7 @@
 
 pub mod certificates;
 
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -24,16 +25,22 @@ use corering_exec::config::{Settings, TlsMode, TlsVersion};
 pub struct Tls {
     config: Arc<ServerConfig>,
     required: bool,
-    /// The end of the server's certificate, in seconds since 1970.
-    not_after: i64,
+    /// When clients accept the server's certificate, in seconds since 1970.
+    validity: RangeInclusive<i64>,
 }
 
-fn is_past(seconds: i64) -> bool {
-    i64::try_from(UnixTime::now().as_secs()).is_ok_and(|now| now > seconds)
+fn now() -> i64 {
+    i64::try_from(UnixTime::now().as_secs()).unwrap_or(i64::MAX)
 }
 
-fn not_after(certificate: &CertificateDer<'_>) -> i64 {
-    Certificate::parse(certificate).map_or(i64::MAX, |certificate| certificate.not_after)
+/// When the first certificate and its issuer are both valid. Later ones do not count, because chains often
+/// end with an expired copy of a root that clients trust directly.
+fn validity(chain: &[CertificateDer<'_>]) -> RangeInclusive<i64> {
+    let Some(own) = Certificate::parse(&chain[0]) else { return i64::MIN..=i64::MAX };
+    let issuers = chain.iter().filter_map(|it| Certificate::parse(it)).filter(|it| it.subject == own.issuer);
+    let issuer = issuers.filter(|it| it.subject != it.issuer).max_by_key(|it| (it.not_before <= now(), it.not_after));
+    let issuer = issuer.as_ref().unwrap_or(&own);
+    own.not_before.max(issuer.not_before)..=own.not_after.min(issuer.not_after)
 }
 
 /// TLS 1.2 cannot change its keys, so a connection with AES-GCM ends after 2^24 records. ChaCha20 has no
@@ -75,7 +82,7 @@ impl Tls {
             Some(path) => {
                 let failed = |error: String| format!("tls-ca-cert-file {}: {error}", path.display());
                 let listed = certificates("tls-ca-cert-file", path)?;
-                if listed.iter().map(not_after).any(is_past) {
+                if listed.iter().filter_map(|it| Certificate::parse(it)).any(|it| it.not_after < now()) {
                     tracing::warn!(
                         "tls-ca-cert-file has an expired certificate; a CA is trusted for as long as it is listed"
                     );
@@ -85,24 +92,27 @@ impl Tls {
             }
         };
         let chain = certificates("tls-cert-file", &cert_file)?;
-        let not_after = not_after(&chain[0]);
-        if is_past(not_after) {
-            tracing::warn!("the certificate in tls-cert-file has expired, so most clients will refuse it");
+        let validity = validity(&chain);
+        if !validity.contains(&now()) {
+            tracing::warn!(
+                "the certificate in tls-cert-file has expired or is not valid yet, or its issuer's, so most clients will refuse it"
+            );
         }
         let certified = certified_key(chain, key, &provider).map_err(|error| {
             format!("tls-cert-file {} and tls-key-file {}: {error}", cert_file.display(), key_file.display())
         })?;
         let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
         config.ignore_client_order = true;
-        Ok(Some(Tls { config: Arc::new(config), required: settings.tls == TlsMode::Yes, not_after }))
+        Ok(Some(Tls { config: Arc::new(config), required: settings.tls == TlsMode::Yes, validity }))
     }
 
     pub fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.config)
     }
 
+    /// Also true before the certificate is valid.
     pub fn has_expired(&self) -> bool {
-        is_past(self.not_after)
+        !self.validity.contains(&now())
     }
 
     pub fn is_required(&self) -> bool {
