@@ -48,7 +48,8 @@ impl Sockets {
         if let Some(path) = &settings.unixsocket {
             let shown = path.display();
             let failed = |error| socket_failure(path, &error);
-            let bound = BoundSocket::unix(path, settings.unixsocketperm, settings.tcp_backlog).map_err(failed)?;
+            let bind = || BoundSocket::unix(path, settings.unixsocketperm, settings.tcp_backlog);
+            let bound = retry_while_in_use(bind).map_err(failed)?;
             for shard in &mut sockets.shards {
                 shard.push(bound.try_clone().map_err(failed)?);
             }
@@ -130,13 +131,25 @@ impl ReservedPort {
 pub fn check_free(settings: &Settings) -> Result<u16, Failure> {
     let port = ReservedPort::bind(settings)?.port;
     if let Some(path) = &settings.unixsocket {
-        BoundSocket::check_unix(path).map_err(|error| socket_failure(path, &error))?;
+        retry_while_in_use(|| BoundSocket::check_unix(path)).map_err(|error| socket_failure(path, &error))?;
     }
     Ok(port)
 }
 
 fn socket_failure(path: &Path, error: &io::Error) -> Failure {
     Failure::new(exit::IN_USE, format!("cannot listen on the socket {}: {error}", path.display()))
+}
+
+fn retry_while_in_use<T>(bind: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    let started_at = Instant::now();
+    loop {
+        match bind() {
+            Err(error) if error.kind() == ErrorKind::AddrInUse && started_at.elapsed() < ADDR_IN_USE_TIMEOUT => {
+                std::thread::sleep(RETRY_INTERVAL)
+            }
+            bound => return bound,
+        }
+    }
 }
 
 /// Binds an address, and retries briefly if it is in use. Returns `None` if the machine lacks an
@@ -146,19 +159,13 @@ fn bind_with_retry<T>(
     is_optional: bool,
     bind: impl Fn() -> io::Result<T>,
 ) -> Result<Option<T>, Failure> {
-    let started_at = Instant::now();
-    loop {
-        match bind() {
-            Ok(bound) => return Ok(Some(bound)),
-            Err(error) if error.kind() == ErrorKind::AddrInUse && started_at.elapsed() < ADDR_IN_USE_TIMEOUT => {
-                std::thread::sleep(RETRY_INTERVAL)
-            }
-            Err(error) if is_optional && is_missing(&error) => {
-                tracing::debug!(error.message = %error, "skipping the optional address {}: this machine does not have it", address.ip());
-                return Ok(None);
-            }
-            Err(error) => return Err(Failure::new(exit::IN_USE, format!("cannot listen on {address}: {error}"))),
+    match retry_while_in_use(bind) {
+        Ok(bound) => Ok(Some(bound)),
+        Err(error) if is_optional && is_missing(&error) => {
+            tracing::debug!(error.message = %error, "skipping the optional address {}: this machine does not have it", address.ip());
+            Ok(None)
         }
+        Err(error) => Err(Failure::new(exit::IN_USE, format!("cannot listen on {address}: {error}"))),
     }
 }
 
@@ -300,6 +307,21 @@ mod tests {
             let other = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
             let address = SocketAddr::from((Ipv4Addr::LOCALHOST, reserved.port));
             assert_eq!(other.bind(&address.into()).unwrap_err().kind(), ErrorKind::AddrInUse);
+        }
+    }
+
+    #[test]
+    fn a_unix_socket_that_outlives_its_killed_server_is_waited_for() {
+        let home = tempfile::tempdir().unwrap();
+        for only_checks in [false, true] {
+            let path = home.path().join(only_checks.to_string());
+            let lingering = std::os::unix::net::UnixListener::bind(&path).unwrap();
+            let closer = std::thread::spawn(move || drop(lingering.accept()));
+            let settings = Settings { port: 0, unixsocket: Some(path), ..Settings::default() };
+            let bound =
+                if only_checks { check_free(&settings).map(drop) } else { Sockets::bind(&settings, 1).map(drop) };
+            assert_eq!(bound.map_err(|failure| failure.message), Ok(()));
+            closer.join().unwrap();
         }
     }
 
