@@ -130,6 +130,7 @@ fn a_group_without_a_leader_is_named_and_keeps_no_other_busy() {
         }
     });
     expect(&mut client, "GET a => CLUSTERDOWN group 8192 has no leader…");
+    until("the Sentinel says so", || text(&client.cmd("SENTINEL CKQUORUM mymaster")).contains("NOQUORUM the group"));
     let mut said = BufReader::new(balance.stdout.take().unwrap()).lines();
     assert!(said.any(|line| line.unwrap().starts_with("waiting: group 8192 has no leader")));
     balance.kill().and_then(|()| balance.wait()).unwrap();

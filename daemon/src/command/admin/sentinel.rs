@@ -32,7 +32,7 @@ pub const COMMANDS: &[Command] = &[Command::new("sentinel", -2, CommandGroup::Se
 
 const SUBCOMMANDS: &[Command] = &[
     by_name("ckquorum", "2.8.4", Handler::Immediate(check_quorum))
-        .summary("Checks that a quorum of the voters is reachable."),
+        .summary("Checks that a quorum of the voters is reachable, and that every group has a leader."),
     by_name("failover", "2.8.4", Handler::Async(failover))
         .flags(BASE.or(Flags::ADMIN).or(Flags::NO_MULTI))
         .summary("Transfers leadership to another voter."),
@@ -161,6 +161,9 @@ fn check_quorum(session: &mut Session, _: Request<'_>) -> CommandResult {
     let counts = format!("{usable} usable Sentinels. The quorum is {quorum}");
     if usable < quorum {
         return Err(CommandError::text(format!("NOQUORUM {counts}")));
+    }
+    if let Some(down) = report.groups.iter().find(|group| group.leader.is_none()) {
+        return Err(CommandError::text(format!("NOQUORUM the group of the slots {} has no leader", down.slots)));
     }
     session.reply().simple(&format!("OK {counts}"));
     Ok(())
