@@ -42,6 +42,7 @@ enum Wait {
 struct PermissionState {
     /// `None` if the user was deleted.
     user: Option<Arc<User>>,
+    has_logged_in: bool,
     wait: Wait,
 }
 
@@ -75,12 +76,17 @@ impl LivePermissions {
     }
 
     pub fn set_user(&self, accounts: &Accounts, user: &Arc<User>) {
-        self.update(accounts, |state| state.user = Some(Arc::clone(user)));
+        self.update(accounts, |state| (state.user, state.has_logged_in) = (Some(Arc::clone(user)), true));
     }
 
     /// The connection's user, unless it was deleted.
     pub fn user(&self) -> Option<Arc<User>> {
         self.state.lock().user.clone()
+    }
+
+    pub fn is_user_deleted(&self) -> bool {
+        let state = self.state.lock();
+        state.has_logged_in && state.user.is_none()
     }
 
     pub fn begin_wait(&self, accounts: &Accounts, kind: WaitKind, check: WaitCheck) {

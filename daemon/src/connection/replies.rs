@@ -75,6 +75,7 @@ impl Session {
 
     pub async fn send_if_full(&mut self) -> CommandResult {
         if self.executor.output.is_full() {
+            self.disconnected |= self.info().rights.is_user_deleted();
             self.send().await;
         }
         if self.disconnected { Err(DISCONNECTED) } else { Ok(()) }

@@ -364,6 +364,8 @@ impl ShardServer {
                 _ if connection.exceeds_soft_limit(listener_limit, now_ms) => {
                     ("unread_messages", "it does not read its messages")
                 }
+                // It would notice only after its reply, which may be a whole export.
+                Phase::Sending { .. } if client.rights.is_user_deleted() => ("user_changed", "its user was deleted"),
                 Phase::Receiving if client.is_subscriber() => continue,
                 Phase::Receiving if idle_timeout_ms > 0 && idle_ms > idle_timeout_ms => {
                     ("timeout", "it was idle for too long")

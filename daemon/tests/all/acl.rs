@@ -583,3 +583,29 @@ fn generated_acl_rules_behave_as_in_redis() {
         theirs.integer("ACL DELUSER again");
     }
 }
+
+#[test]
+fn a_long_reply_ends_when_its_user_is_deleted() {
+    use std::io::Read as _;
+    const LEN: usize = 48 << 20;
+    let cluster = Cluster::new(&[]);
+    let mut admin = Client::connect(cluster.port(0));
+    let element = crate::cluster_storage::value(0, 1 << 20);
+    (0..LEN >> 20).for_each(|_| assert!(!admin.call(&[&b"RPUSH"[..], b"list", &element]).is_error()));
+    for (node, command) in [(0, "SYNC"), (0, "LRANGE list 0 -1"), (1, "SYNC"), (1, "LRANGE list 0 -1")] {
+        admin.ok("ACL SETUSER reader on >secret ~* +@all");
+        let mut reader = Client::connect(cluster.port(node));
+        until("the node knows the user", || !reader.cmd("AUTH reader secret").is_error());
+        reader.ok("REPLCONF rdb-only 1");
+        reader.ok("REPLCONF capa eof");
+        reader.send_raw(format!("{command}\r\n").as_bytes()).unwrap();
+        let mut stream = reader.stream().try_clone().unwrap();
+        stream.read_exact(&mut [0; 1000]).unwrap();
+        assert_eq!(admin.integer("ACL DELUSER reader"), 1);
+        let mut observer = Client::connect(cluster.port(node));
+        until("it is disconnected", || !observer.text("CLIENT LIST").contains("user=reader"));
+        let mut rest = Vec::new();
+        let _ = stream.read_to_end(&mut rest);
+        assert!(rest.len() < LEN / 2, "{command} at node {node}: {} bytes", rest.len());
+    }
+}
