@@ -17,8 +17,7 @@ use crate::cli::args::{path, path_arg};
 use crate::server::files::{self, Import};
 
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
-const NOT_EXPORTED: &str =
-    "an RDB file has no ephemeral keys, locks, queues, sagas or named keyspaces; a backup has them";
+const NOT_EXPORTED: &str = "an RDB file has no ephemeral keys, locks, queues, sagas or named keyspaces, and no keyspaces above 15; a backup has them";
 /// How often progress is printed without a terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -14,6 +14,7 @@ use corering_engine::layout::SUPERBLOCK_FILE;
 use corering_engine::{Engine, Error, Options, destroy};
 use corering_exec::config::Settings;
 use corering_exec::errors::CommandError;
+use corering_exec::eviction::database_caches;
 use corering_exec::exit::{self, Failure};
 use corering_exec::{field_expiry, flush};
 use corering_lua::functions::Functions;
@@ -115,6 +116,10 @@ fn load_files(shared: &Arc<Shared>, import: Import) -> Result<ImportReport, Fail
     loader.complete().map_err(|error| loader.failure(error, SKIP_OPTION))?;
     let client = shared.engine.client();
     client.hold_clock(None);
+    for cache in database_caches(&client)? {
+        let (database, bytes) = (cache.database, cache.limit.bytes);
+        exit::warn(&format!("database {database} has a CACHE.LIMIT of {bytes} bytes, so imported keys may be evicted"));
+    }
     Ok(ImportReport {
         keys: count_keys(&client)?,
         libraries: loader.libraries,

@@ -279,3 +279,13 @@ fn an_export_has_no_ephemeral_key() {
     server.kill();
     home.expect("export out.rdb", 0, &["exported 1 keys", "no ephemeral keys, locks, queues"]);
 }
+
+#[test]
+fn an_import_warns_of_a_cache_limit() {
+    let home = Home::new();
+    let mut server = home.serve();
+    server.client().ok("CACHE.LIMIT 3 1000000 allkeys-lru");
+    assert!(server.stop().success());
+    home.write("one.aof", &aof(&["SELECT 3", "SET a 1"]));
+    home.expect("import one.aof", 0, &["database 3 has a CACHE.LIMIT of 1000000 bytes", "imported 1 keys"]);
+}
