@@ -478,9 +478,15 @@ impl RaftStore {
         let Some(live) = self.has_compacted_segment().then(|| self.live.pop_front()).flatten() else { return Ok(()) };
         let last = self.live.front().expect("the last segment is never retired").prev;
         if retention.history_bytes > 0 || (last > retention.needed_after && retention.bytes_max > 0) {
-            return self
-                .retain_segment(executor, RetainedSegment { sequence: live.sequence, last, bytes: live.capacity })
-                .await;
+            let segment = RetainedSegment { sequence: live.sequence, last, bytes: live.capacity };
+            match self.retain_segment(executor, segment).await {
+                Err(error @ Error::Io { op: "rename", .. }) if error.is_no_space() => {}
+                retained => return retained,
+            }
+            // A full XFS refuses the new name. The older segments go first, so that the log has no gap.
+            while self.has_retained() {
+                self.remove_oldest_retained(executor).await?;
+            }
         }
         self.entry_index.lock().remove_segments_through(live.sequence);
         let segment = Segment {

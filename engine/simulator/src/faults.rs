@@ -15,7 +15,7 @@ pub enum Fault {
     ReadError,
     /// EIO; any sectors of the write may have reached the disk.
     WriteError,
-    /// ENOSPC from a write, allocation, file extension or creation. The operation has no effect.
+    /// ENOSPC from a write, allocation, file extension, creation or rename. The operation has no effect.
     NoSpace,
     /// EIO. Part of the covered data is durable. The rest never will be, even if a later sync
     /// succeeds.
@@ -71,7 +71,7 @@ impl Fault {
             Fault::WriteError | Fault::ShortWrite | Fault::LostWrite | Fault::MisdirectedWrite => {
                 matches!(op, Write | WriteDurable)
             }
-            Fault::NoSpace => matches!(op, Write | WriteDurable | Allocate | SetLen | Create | CreateDir),
+            Fault::NoSpace => matches!(op, Write | WriteDurable | Allocate | SetLen | Create | CreateDir | Rename),
             Fault::SyncError => matches!(op, Sync | WriteDurable),
             Fault::SyncDirError => op == SyncDir,
             Fault::NameError => matches!(op, Open | Create | CreateDir | Rename | Remove | RemoveDir),

@@ -323,6 +323,31 @@ fn a_replica_waits_for_the_space_of_a_log_segment() {
     for_each_seed(0..3, |seed| run_with(seed, scenario));
 }
 
+/// A full XFS refuses the new name of a segment that is kept for a lagging replica.
+#[test]
+fn a_segment_that_cannot_be_kept_for_lack_of_space_is_dropped() {
+    let scenario = |group: &TestCluster, _: &mut Rng| {
+        start_quiet(group, 0..NODES);
+        group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
+        let (leader, _) = group.shared.leader().ok_or("there is no leader")?;
+        let (lagging, machine) = ((leader + 1) % NODES, group.shared.world.machine(node(leader)));
+        let kept = || machine.disk(|disk| disk.files().iter().filter(|(path, _)| path.ends_with(".old")).count());
+        group.crash(lagging, CrashKind::Machine);
+        put(group, 0..100)?;
+        let before = kept();
+        machine.set_faults(Faults::new([FaultRule::new("*.old", Fault::NoSpace, Trigger::From(0))]));
+        put(group, 100..200)?;
+        if before == 0 || kept() > 0 {
+            return Err(format!("{before} segments were kept before the fault, and {} after it", kept()));
+        }
+        restart(group, leader);
+        group.start_node(lagging);
+        if read(group, 0..200)? > 0 { Err("values are damaged".to_owned()) } else { converge(group) }
+    };
+    // These seeds give the log little memory and much disk.
+    for_each_seed(0..2, |seed| run_with(6 * seed + 4, scenario));
+}
+
 #[derive(Clone, Copy)]
 enum TablePart {
     Block,

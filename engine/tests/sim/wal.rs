@@ -13,14 +13,14 @@ use std::sync::Arc;
 
 use corering_engine::format::batch::{DecodedHeader, Frames, decode_header};
 use corering_engine::format::mirror_file::MirrorFile;
-use corering_engine::runtime::{Fs, LocalFuture};
+use corering_engine::runtime::{Fs, LocalFuture, OpenMode};
 use corering_engine::wal::log_buffer::{SLOTS, buffer_bytes, find_slots, open_log_buffer};
 use corering_engine::wal::{
-    FlushPlan, FlushStep, Log, LogIdentity, ReplayBounds, SegmentDir, SpaceClass, flush, recover,
+    FlushPlan, FlushStep, Log, LogIdentity, ReplayBounds, Segment, SegmentDir, SpaceClass, flush, recover,
 };
 use corering_engine::{Lsn, ShardId};
 use corering_simulator::harness::{CrashPlan, RunContext, Summary, enumerate};
-use corering_simulator::{CrashKind, Rng, SimConfig};
+use corering_simulator::{CrashKind, Fault, FaultRule, Faults, Rng, Sim, SimConfig, Trigger};
 
 use crate::support::recovers_for_each_seed;
 
@@ -285,4 +285,18 @@ pub fn run(seed: u64) -> Result<Summary, String> {
 #[test]
 fn the_log_survives_every_crash() {
     recovers_for_each_seed(0..8, run);
+}
+
+#[test]
+fn a_segment_whose_new_name_needs_space_is_removed() {
+    let sim = Sim::new(0);
+    let (fs, id) = (sim.host().fs(), LogIdentity { db_id: 7, shard: ShardId(0) });
+    let dir =
+        SegmentDir { fs: Arc::clone(&fs), path: PathBuf::new(), id, segment_bytes: SEGMENT_BYTES, history_bytes: 0 };
+    let file = fs.open(&dir.file_path(1), OpenMode::CreateNewDirect).unwrap();
+    file.allocate(SEGMENT_BYTES).unwrap();
+    sim.set_faults(Faults::new([FaultRule::new("*2.seg", Fault::NoSpace, Trigger::From(0))]));
+    let segment = Segment { file, sequence: 1, base: Lsn::ZERO, capacity: 0, written: 0 };
+    assert!(dir.recycle(segment, Some((2, SEGMENT_BYTES))).unwrap().is_none());
+    assert_eq!(fs.list(Path::new("")).unwrap(), [""; 0]);
 }

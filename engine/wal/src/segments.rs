@@ -303,17 +303,18 @@ impl SegmentDir {
     ///
     /// A smaller file is grown: removing it would stall other disk I/O
     /// (benches/results/CHOICES.md), and its written blocks are cheap to overwrite. If it cannot
-    /// grow it is removed, which frees space for the next attempt.
+    /// grow, or its new name needs space that a full XFS lacks, it is removed, which frees space for the next attempt.
     pub fn recycle(&self, segment: Segment, next: Option<(u64, u64)>) -> Result<Option<PreallocatedSegment>> {
         let from = self.file_path(segment.sequence);
         let full_path = self.full_path(&from);
         let grown = next.and_then(|(sequence, bytes)| Some((sequence, bytes, grow(&*segment.file, bytes).ok()??)));
-        let Some((sequence, bytes, space)) = grown else {
-            self.fs.remove_file(&from).map_err(|e| Error::io("remove", &full_path, e))?;
-            return Ok(None);
-        };
+        let remove = || self.fs.remove_file(&from).map(|()| None).map_err(|e| Error::io("remove", &full_path, e));
+        let Some((sequence, bytes, space)) = grown else { return remove() };
         let to = self.file_path(sequence);
-        self.fs.rename(&from, &to).map_err(|e| Error::io("rename", &full_path, e))?;
+        match self.fs.rename(&from, &to).map_err(|e| Error::io("rename", &full_path, e)) {
+            Err(error) if error.is_no_space() => return remove(),
+            renamed => renamed?,
+        }
         self.sync()?;
         // The old handle would show the old name in messages, so reopen the file.
         let file = self.fs.open(&to, OpenMode::Direct).map_err(|e| Error::io("open", self.full_path(&to), e))?;
