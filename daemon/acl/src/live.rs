@@ -42,7 +42,6 @@ enum Wait {
 struct PermissionState {
     /// `None` if the user was deleted.
     user: Option<Arc<User>>,
-    has_logged_in: bool,
     wait: Wait,
 }
 
@@ -76,7 +75,7 @@ impl LivePermissions {
     }
 
     pub fn set_user(&self, accounts: &Accounts, user: &Arc<User>) {
-        self.update(accounts, |state| (state.user, state.has_logged_in) = (Some(Arc::clone(user)), true));
+        self.update(accounts, |state| state.user = Some(Arc::clone(user)));
     }
 
     /// The connection's user, unless it was deleted.
@@ -85,8 +84,7 @@ impl LivePermissions {
     }
 
     pub fn is_user_deleted(&self) -> bool {
-        let state = self.state.lock();
-        state.has_logged_in && state.user.is_none()
+        self.state.lock().user.is_none()
     }
 
     pub fn begin_wait(&self, accounts: &Accounts, kind: WaitKind, check: WaitCheck) {
