@@ -14,7 +14,6 @@ use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
 use corering_engine::backup::{BackupReport, ClusterBackupOptions};
-use corering_engine::encryption::read_keyring;
 use corering_engine::format::keyring::Keyring;
 use corering_engine::pending::pending;
 use corering_engine::raft::format::peer::{is_heartbeat, may_overtake};
@@ -167,7 +166,7 @@ impl Node {
         let machine = Arc::new(Machine::new(&dir, false)?);
         let host = dir.unlock(Arc::clone(&machine) as Arc<dyn Host>)?;
         let fs = host.fs();
-        let keyring = read_keyring(&fs)?;
+        let keyring = fs.cipher().and_then(|cipher| Keyring::decode(cipher.keyring()?).ok());
         let (signals, (sender, receiver), (end, ended)) =
             (Arc::<NodeSignals>::default(), mpsc::sync_channel(1), mpsc::channel());
         let voter_policy = VoterPolicy { voters: voter_count.into(), may_vote };
