@@ -246,6 +246,33 @@ fn a_pipeline_gets_no_error_while_commits_over_groups_prepare_its_keys() {
     }
 }
 
+#[test]
+fn a_purge_waits_for_the_transaction_that_holds_its_key() {
+    let cluster = one_node();
+    grow(&cluster);
+    let (mut holder, mut client) = (connect(cluster.port(0), &[]), connect(cluster.port(0), &[]));
+    let hold = |holder: &mut Client, write: &str| {
+        assert!(!holder.cmd(write).is_error());
+        let id = holder.text("TX.BEGIN");
+        assert!(!holder.cmd(&format!("TX.CALL {id} {write}")).is_error());
+        holder.ok(&format!("TX.PREPARE {id} {id}"));
+        id
+    };
+    for (write, delete, reply) in [
+        ("MQ.SEND b x", "MQ.PURGE b", "2"),
+        ("MQ.SEND c x", "MQ.DELETE c", "1"),
+        ("SAGA.START d x STEP a", "SAGA.DELETE d FORCE", "1"),
+    ] {
+        let name = hold(&mut holder, write);
+        client.send_raw(format!("{delete}\r\n").as_bytes()).unwrap();
+        std::thread::sleep(Duration::from_millis(100));
+        holder.integer(&format!("TX.COMMITPREPARED {name}"));
+        assert_eq!(next(&mut client), reply, "{delete}");
+    }
+    hold(&mut holder, "MQ.SEND b x");
+    expect(&mut client, "MQ.PURGE b => TRYAGAIN…");
+}
+
 /// `rival` has the commands of a transaction whose id is `#`.
 fn check_pipelines(port: u16, rival: &str, write: &str) {
     let (mut client, is_over) = (connect(port, &["MSET a 1 {b}count 0"]), AtomicBool::new(false));

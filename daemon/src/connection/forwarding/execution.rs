@@ -124,6 +124,16 @@ impl Attempt {
     pub fn mark_lost(&self) {
         self.is_lost.set(true);
     }
+
+    /// Continues an attempt that an intent has made lost. Returns false if none has.
+    pub fn resume_after_intent(&self) -> bool {
+        let has_met = self.met_intent.get() == Some(true);
+        if has_met {
+            self.met_intent.set(Some(false));
+            self.is_lost.set(false);
+        }
+        has_met
+    }
 }
 
 impl Session {

@@ -251,6 +251,26 @@ async fn replay(session: &mut Session, batch: &Batch, request: Request<'_>, stor
     Ok(())
 }
 
+/// Repeats a command while a transaction holds its keys, and returns its reply. A new attempt at the batch
+/// could not do that: it would find the first receipt.
+async fn run_past_intents(session: &mut Session, request: Request<'_>) -> Vec<u8> {
+    let deadline_ms = session.monotonic_ms() + spanning::wait_ms_max(session);
+    // `MIGRATE` has copied its keys by the time it meets an intent.
+    let may_repeat = session.attempt.met_intent.get().is_some() && !request.arg(0).eq_ignore_ascii_case(b"migrate");
+    loop {
+        session.attempt.met_intent.set((may_repeat && session.monotonic_ms() < deadline_ms).then_some(false));
+        session.executor.capture();
+        if let Some((entry, remaining)) = run_inline(session, &LastCommand::default(), request) {
+            run_deferred(session, entry, request, remaining).await;
+        }
+        let reply = session.executor.take_captured();
+        if !session.attempt.resume_after_intent() {
+            return reply;
+        }
+        session.sleep(Duration::from_millis(2)).await;
+    }
+}
+
 /// Runs a command between two receipts: an error for the case that it is interrupted, and its reply.
 async fn run_at_most_once(session: &mut Session, request: Request<'_>) -> CommandResult {
     let order = session.executor.ctx.receipt.take().map(|order| ReceiptOrder { is_required: true, ..order });
@@ -262,11 +282,7 @@ async fn run_at_most_once(session: &mut Session, request: Request<'_>) -> Comman
         })
     };
     store(session, INTERRUPTED).await?;
-    session.executor.capture();
-    if let Some((entry, remaining)) = run_inline(session, &LastCommand::default(), request) {
-        run_deferred(session, entry, request, remaining).await;
-    }
-    let reply = session.executor.take_captured();
+    let reply = run_past_intents(session, request).await;
     if !session.attempt.is_lost() && !reply.is_empty() {
         // The reply is true even if it cannot be stored.
         let _ = store(session, &reply).await;
