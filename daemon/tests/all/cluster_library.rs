@@ -263,6 +263,34 @@ fn check_permissions(cluster: &Cluster) {
 }
 
 #[test]
+fn a_restore_into_one_database_keeps_the_outcomes_of_all_groups() {
+    let mut cluster = Cluster::unstarted(&["--groups-per-node", "4"]);
+    cluster.start(0, &[]);
+    cluster.invitation("start");
+    let commit = |key: &str| {
+        let db = connect(&cluster, "", ReadLevel::Strong);
+        let tx = db.begin(TransactionOptions::default()).unwrap();
+        tx.put(MAIN, key.as_bytes(), b"1").unwrap();
+        tx.commit().wait().unwrap();
+        tx.id()
+    };
+    until("commands outlive its engine", || cluster.logs().contains("now apply to all nodes"));
+    // The splits leave this outcome in every group.
+    let mut ids = vec![commit("early")];
+    grow(&cluster);
+    ids.extend(TAGS.map(commit));
+    let [backup, restored] = ["backup", "restored"].map(|name| cluster.dir(0).with_file_name(name));
+    admin(&cluster, &["backup", backup.to_str().unwrap()]);
+    crate::group_operations::tool(0, &["restore"], &[&backup, &restored]);
+    crate::group_operations::tool(0, &["check"], &[&restored]);
+    let server = Server::start_in(&restored, &[]);
+    let db = Connection::connect(&format!("corering://127.0.0.1:{}", server.port), ConnectOptions::default()).unwrap();
+    for id in ids {
+        assert!(matches!(db.fate(id).wait(), Ok(Fate::Committed(_))), "{id:?}");
+    }
+}
+
+#[test]
 fn a_split_waits_for_a_prepared_transaction_and_says_so_while_others_commit() {
     let cluster = one_grown_node();
     let mut client = Client::connect(cluster.port(0));

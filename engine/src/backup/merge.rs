@@ -4,7 +4,7 @@
 //! has an older value: a restore keeps it unreadable, and a salvage leaves it out.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ use corering_base::ring::Ring;
 use corering_base::slots::{SlotRange, slot_of};
 use corering_format::block::Op;
 use corering_format::cache_limits::CACHE_LIMITS;
+use corering_format::commit_outcome::COMMIT_OUTCOMES;
 use corering_format::manifest::Manifest;
 use corering_format::placement::{is_stored_on, slot_key};
 use corering_format::superblock::Superblock;
@@ -63,6 +64,8 @@ pub(crate) struct Merged {
     /// The keys of damaged blocks.
     pub gaps: Vec<Gap>,
     pub keyspaces: RefCell<BTreeSet<Keyspace>>,
+    /// The group from which each commit outcome is taken. Any group may have one, and both halves keep it after a split.
+    outcomes: RefCell<BTreeMap<Vec<u8>, SlotRange>>,
 }
 
 /// Completes a restore that has begun in `host`'s directory.
@@ -169,7 +172,14 @@ async fn copy_own_keys(
     let (shard, ring) = (manifest.shard, Ring::new(env.shards, env.vnodes));
     let is_own = |keyspace: Keyspace, key: &[u8]| {
         merged.keyspaces.borrow_mut().insert(keyspace);
-        keyspace != PREPARED && is_stored_on(&ring, shard, keyspace, key) && is_taken_from(group.slots, keyspace, key)
+        is_stored_on(&ring, shard, keyspace, key)
+            && match keyspace {
+                PREPARED => false,
+                COMMIT_OUTCOMES => {
+                    *merged.outcomes.borrow_mut().entry(key.to_vec()).or_insert(group.slots) == group.slots
+                }
+                _ => is_taken_from(group.slots, keyspace, key),
+            }
     };
     // Each group's set-backs of the clock refer to its own commit numbers, so they are applied here.
     let now = Now { unix_ms: group.image.wall_ms, set_backs: group.image.superblock.set_backs };
