@@ -43,6 +43,11 @@ impl Balancer {
     pub fn orders(&self) -> Vec<Order> {
         self.orders.iter().map(|(order, _)| *order).collect()
     }
+
+    #[cfg(test)]
+    pub fn insist_on(&mut self, order: Order, now_ns: u64) {
+        self.orders = vec![(order, now_ns)];
+    }
 }
 
 /// A group's slots, scaled by its bytes per slot relative to the cluster's. That ratio is rounded to

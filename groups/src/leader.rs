@@ -235,8 +235,16 @@ impl Groups {
     }
 
     fn leave_broken_link(&self, leader: &Leader, recent: LogIndex) -> Option<Resignation> {
-        let is_caught_up = |member: &Member| self.is_caught_up(&leader.raft.status(), recent, member);
-        self.successor_at_broken_link(leader.group, is_caught_up).map(|it| Resignation::Transfer(Some(it)))
+        let is_fit = |member: &Member| self.is_fit(leader, &leader.raft.status(), recent, member);
+        self.successor_at_broken_link(leader.group, is_fit).map(|it| Resignation::Transfer(Some(it)))
+    }
+
+    /// Whether a replica may lead, or count for a quorum. A damaged one would hand the group back
+    /// each time, and so keep every leader from repairing it.
+    fn is_fit(&self, leader: &Leader, status: &RaftStatus, recent: LogIndex, member: &Member) -> bool {
+        self.is_caught_up(status, recent, member)
+            && !leader.raft.faulty_disks().contains(&member.id)
+            && self.replica(leader.group).is_none_or(|local| !local.monitor.damaged(status).contains(&member.id))
     }
 
     fn order_for(&self, group: GroupId) -> Option<Order> {
@@ -280,8 +288,7 @@ impl Groups {
             }
             let cleaned = without_strays(&status.members, order, self.config.replicas);
             stray_ticks = if cleaned.is_some() { stray_ticks + 1 } else { 0 };
-            let faulty = leader.raft.faulty_disks();
-            let is_fit = |member: &Member| self.is_caught_up(&status, recent, member) && !faulty.contains(&member.id);
+            let is_fit = |member: &Member| self.is_fit(leader, &status, recent, member);
             let step = order.and_then(|order| next_step(&status, order, is_fit));
             match step.or(cleaned.filter(|_| stray_ticks > STRAY_TICKS).map(Step::Change)) {
                 Some(Step::Transfer(to)) if !leader.is_backing_up() => return Resignation::Transfer(Some(to)),

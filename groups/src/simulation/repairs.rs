@@ -11,6 +11,7 @@ use corering_simulator::{CrashKind, Fault, FaultRule, Link, Trigger};
 use super::cluster::{Cluster, FAILOVER, MS, with_cluster};
 use super::for_each_seed;
 use super::splits::{check_keys, check_replicas_on, write_keys};
+use crate::report::Order;
 use crate::{Config, GroupId};
 
 /// Splits while a follower is down. `spoil` must make its replica unusable.
@@ -75,6 +76,36 @@ fn a_replica_whose_log_is_damaged_during_a_split_is_rebuilt() {
 #[test]
 fn a_damaged_table_that_both_halves_share_is_replaced() {
     for_each_seed(0..3, |seed| check_rebuilt(seed, |cluster, node| damage(cluster, node, "/tables/")));
+}
+
+/// The balancer may order the transfer before it hears of the damage.
+#[test]
+fn an_order_to_lead_does_not_delay_the_repair_of_a_replica() {
+    let scenario = |cluster: &Rc<Cluster>| {
+        write_keys(cluster, 1);
+        cluster.split_into(2);
+        cluster.settle();
+        let (group, node) = (GroupId(0), NodeId((cluster.view().groups[&GroupId(0)].leader.unwrap().0 + 1) % 3));
+        let replica = || cluster.nodes.borrow().get(&node).and_then(|groups| groups.replica(group));
+        let (old, term) = replica().map(|local| local.raft.status()).map(|it| (it.id, it.term)).unwrap();
+        let files = || cluster.world.machine(node).disk(|disk| disk.files());
+        let table =
+            || files().into_iter().find(|(path, _)| path.starts_with("groups/00000/") && path.ends_with(".table"));
+        cluster.crash(node, CrashKind::Process);
+        let (path, len) = table().expect("the follower has a table");
+        cluster.world.machine(node).disk(|disk| disk.flip_bit(&path, len - 5, 0).unwrap());
+        cluster.start(node);
+        cluster.wait_until("a new replica", || {
+            let status = replica().map(|local| local.raft.status());
+            let root = cluster.root_leader().filter(|_| status.as_ref().is_some_and(|it| it.id == old));
+            root.inspect(|root| root.balancer.lock().insist_on(Order::Lead { group, to: node }, root.now_ns()));
+            assert!(status.as_ref().is_none_or(|it| it.term.0 <= term.0 + 2), "the leadership goes back and forth");
+            status.is_some_and(|it| it.id != old)
+        });
+        cluster.settle();
+        check_replicas_on(cluster, node, &check_keys(cluster, 1));
+    };
+    for_each_seed(0..3, |seed| with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario));
 }
 
 /// Its Raft log is intact, and no client's command reports the error.
