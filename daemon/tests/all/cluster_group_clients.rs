@@ -273,6 +273,16 @@ fn a_purge_waits_for_the_transaction_that_holds_its_key() {
     expect(&mut client, "MQ.PURGE b => TRYAGAIN…");
 }
 
+#[test]
+fn a_flush_that_stops_at_a_held_key_does_not_claim_to_have_done_nothing() {
+    let cluster = one_node();
+    grow(&cluster);
+    let mut client = connect(cluster.port(0), &["MSET a 1 b 1"]);
+    let id = client.text("TX.BEGIN");
+    expect(&mut client, &format!("TX.SET {id} a 2 => OK\nTX.PREPARE {id} held => OK"));
+    expect(&mut client, "FLUSHDB => UNKNOWN the command was executed only for the slots below 12288…\nEXISTS b => 0");
+}
+
 /// `rival` has the commands of a transaction whose id is `#`.
 fn check_pipelines(port: u16, rival: &str, write: &str) {
     let (mut client, is_over) = (connect(port, &["MSET a 1 {b}count 0"]), AtomicBool::new(false));

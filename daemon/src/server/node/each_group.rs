@@ -158,14 +158,15 @@ impl Routing<'_> {
         Ok(self.ask_all_by_group(request).await?.into_values().collect())
     }
 
-    /// `CLUSTERDOWN` promises that nothing has changed, which holds only until the first group has replied.
+    /// An error such as `CLUSTERDOWN` or `TRYAGAIN` promises that nothing has changed, which holds only until the first group has replied.
     async fn change_all(&mut self, request: Request<'_>) -> CommandResult {
         let mut slot = 0;
         while slot < SLOTS {
             slot = match self.ask(GroupId(slot), request).await {
                 Ok((_, end)) => end,
-                Err(error) if slot > 0 && error.as_bytes().starts_with(b"CLUSTERDOWN ") => {
-                    let cause = String::from_utf8_lossy(&error.as_bytes()[b"CLUSTERDOWN ".len()..]);
+                Err(error) if slot > 0 && !error.as_bytes().starts_with(b"UNKNOWN ") => {
+                    let text = String::from_utf8_lossy(error.as_bytes());
+                    let cause = text.split_once(' ').map_or(&*text, |(_, cause)| cause);
                     return Err(CommandError::text(format!(
                         "UNKNOWN the command was executed only for the slots below {slot}: {cause}"
                     )));
