@@ -103,13 +103,14 @@ fn print(matches: &ArgMatches, columns: &[&str], rows: Vec<Value>) -> Result<(),
 struct Inspector<'a> {
     connection: Connection,
     matches: &'a ArgMatches,
-    /// The errors of damaged queues or sagas, which do not hide the others.
-    unreadable: Vec<String>,
+    /// The errors of queues or sagas that are damaged or held by a transaction. They do not hide the others.
+    unreadable: Vec<Failure>,
 }
 
 impl Inspector<'_> {
     fn finish(self) -> Result<(), Failure> {
-        if self.unreadable.is_empty() { Ok(()) } else { Err(Failure::new(exit::DAMAGED, self.unreadable.join("\n"))) }
+        let Some(status) = self.unreadable.iter().map(|failure| failure.status).max() else { return Ok(()) };
+        Err(Failure::new(status, Vec::from_iter(self.unreadable.into_iter().map(|failure| failure.message)).join("\n")))
     }
 
     /// Returns the state of the named queue or saga, or of all that the user may read.
@@ -126,8 +127,10 @@ impl Inspector<'_> {
         for name in self.pages(&[service.list], |name| name)? {
             match self.connection.request(&[service.info.as_bytes(), name.as_bytes().unwrap_or_default()])? {
                 Value::Error(text) if text.starts_with(b"NOPERM No permissions to access") => {}
-                Value::Error(text) if text.starts_with(b"ERR") => {
-                    self.unreadable.push(format!("{}: {}", printable(&name), printable(&Value::Bulk(text))));
+                Value::Error(text) if text.starts_with(b"ERR") || text.starts_with(b"TRYAGAIN") => {
+                    let status = if text.starts_with(b"ERR") { exit::DAMAGED } else { exit::USAGE };
+                    let message = format!("{}: {}", printable(&name), printable(&Value::Bulk(text)));
+                    self.unreadable.push(Failure::new(status, message));
                 }
                 reply => rows.extend(with_name(name, Connection::check(reply)?)),
             }

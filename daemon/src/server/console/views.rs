@@ -100,8 +100,11 @@ fn services(client: &mut Client<'_>, query: Query<'_>, list: &[u8], info: &[u8])
             let mut row = match client.call(&[info, name]) {
                 Ok(Value::Null) => continue,
                 Ok(fields) => to_json(&fields),
-                // A damaged one does not hide the others.
-                Err(HttpError(StatusCode::INTERNAL_SERVER_ERROR | StatusCode::FORBIDDEN, error)) => {
+                // One that is damaged or held by a transaction does not hide the others.
+                Err(HttpError(status, error))
+                    if matches!(status, StatusCode::INTERNAL_SERVER_ERROR | StatusCode::FORBIDDEN)
+                        || error.starts_with("TRYAGAIN") =>
+                {
                     json!({ "error": error })
                 }
                 Err(error) => return Err(error),

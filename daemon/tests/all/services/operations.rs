@@ -59,6 +59,26 @@ fn metrics_and_subcommands_show_names_as_text() {
 }
 
 #[test]
+fn a_held_queue_or_saga_does_not_hide_the_others() {
+    let (server, client) = &mut start();
+    let id = client.text("TX.BEGIN");
+    for name in ["free", "held"] {
+        check(client, &format!("MQ.SEND {name} x => 1\nSAGA.START {name} x ID 7 STEP pay => 7"));
+    }
+    client.ok(&format!("TX.CALL {id} MQ.SEND held y"));
+    client.ok(&format!("TX.CALL {id} SAGA.START held y STEP pay"));
+    client.ok(&format!("TX.PREPARE {id} first"));
+    for tool in ["queues", "sagas"] {
+        let output = corering(&[tool, "--port", &server.port.to_string()]);
+        let [rows, errors] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+        assert!(
+            output.status.code() == Some(1) && rows.contains("free") && errors.contains("held: TRYAGAIN"),
+            "{output:?}"
+        );
+    }
+}
+
+#[test]
 fn a_backup_has_the_queues_sagas_and_barriers() {
     let home = tempfile::tempdir().unwrap();
     let [backup, restored] = ["backup", "restored"].map(|name| home.path().join(name).display().to_string());
