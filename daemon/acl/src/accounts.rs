@@ -78,6 +78,9 @@ pub struct Login {
     allows_anonymous: bool,
     /// The connection must authenticate even if `default` needs no password.
     is_refused: bool,
+    is_deleted: bool,
+    /// How many refreshes have changed its permissions.
+    changes: u32,
     version: u64,
     catalog: Arc<Catalog>,
 }
@@ -90,7 +93,17 @@ impl Login {
         let user = Arc::clone(users.default_user());
         let allows_anonymous = user.allows_anonymous();
         let catalog = Arc::clone(users.catalog());
-        Login { user, authenticated: allows_anonymous, allows_anonymous, is_refused: false, version, catalog }
+        let authenticated = allows_anonymous;
+        Login {
+            user,
+            authenticated,
+            allows_anonymous,
+            is_refused: false,
+            is_deleted: false,
+            changes: 0,
+            version,
+            catalog,
+        }
     }
 
     /// Denies a client that claims to be a disabled user the permissions of `default`.
@@ -132,8 +145,16 @@ impl Login {
         };
         let authenticated = self.authenticated && outcome != LoginRefresh::Deleted;
         let user = current.unwrap_or_else(|| Arc::clone(&fresh.user));
-        *self = Login { user, authenticated, is_refused: self.is_refused, ..fresh };
+        let is_deleted = self.is_deleted || outcome == LoginRefresh::Deleted;
+        let changes = self.changes.wrapping_add((outcome == LoginRefresh::Changed).into());
+        *self = Login { user, authenticated, is_refused: self.is_refused, is_deleted, changes, ..fresh };
         outcome
+    }
+
+    /// A number that differs after a refresh has changed the permissions. `None` once the user is deleted.
+    #[inline]
+    pub fn revision(&self) -> Option<u32> {
+        (!self.is_deleted).then_some(self.changes)
     }
 
     /// Whether the user has all permissions.

@@ -48,7 +48,7 @@ pub struct ScriptAttempt {
     pub issued_ms: Option<u64>,
     notifications: Vec<Notification>,
     /// The script published a message. It must be delivered even if keyspace notifications are off.
-    publishes: bool,
+    pub publishes: bool,
     /// Any error discards all writes, even those before it.
     pub is_all_or_nothing: bool,
     is_aborted: bool,

@@ -21,6 +21,7 @@ use super::foreign;
 use super::lock::guard;
 use super::table::{self, CommandEntry};
 use crate::command::spec::{Access, Categories, Flags, KeySpec};
+use crate::connection::DISCONNECTED;
 use crate::connection::session::Session;
 
 /// A command with its arguments.
@@ -185,6 +186,40 @@ pub fn admit(session: &Session, entry: &CommandEntry, request: Request<'_>, orig
 pub fn admit_again(session: &Session, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
     let login = session.login();
     authorize(login.user(), login.catalog(), entry, request).map_err(|denied| deny(session, &denied, Origin::Request))
+}
+
+/// The rules under which a request was admitted. A request that waits or runs long must neither read
+/// nor write under rules that have changed since.
+pub struct Admission(Option<u32>);
+
+impl Admission {
+    #[inline]
+    pub fn of(session: &Session) -> Admission {
+        Admission(session.login().revision())
+    }
+
+    /// Applies the current rules, and returns whether they are still the same. Fails if the connection must close.
+    #[inline]
+    pub fn is_current(&mut self, session: &mut Session) -> Result<bool, CommandError> {
+        // The source has checked its own users' permissions.
+        if session.replayed.is_some() {
+            return Ok(true);
+        }
+        let revision = session.refresh_user().then(|| session.login().revision()).flatten().ok_or(DISCONNECTED)?;
+        Ok(self.0.replace(revision) == Some(revision))
+    }
+
+    /// Checks the request again if the rules have changed.
+    #[inline]
+    pub fn renew(&mut self, session: &mut Session, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
+        if self.is_current(session)? { Ok(()) } else { admit_again(session, entry, request) }
+    }
+}
+
+/// Whether the user's permissions differ from those that the session has last applied.
+pub fn have_changed(session: &Session) -> bool {
+    let (login, rights) = (session.login(), &session.info().rights);
+    login.is_outdated(session.accounts()) && rights.user().is_none_or(|user| !user.has_same_permissions(login.user()))
 }
 
 /// Registers a request that may block, so that a change of its user is checked against it. Returns

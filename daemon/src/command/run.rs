@@ -16,7 +16,7 @@ use super::admit::Origin;
 use super::intents;
 use super::key_audit::audit;
 use super::lock::guard;
-use super::permissions;
+use super::permissions::{self, Admission};
 use super::secrets::{REDACTED, secret_positions};
 use super::table::{self, CommandEntry};
 use crate::command::spec::{CommandGroup, Flags, Handler};
@@ -98,6 +98,7 @@ async fn run_rest(
     request: Request<'_>,
     remaining: Remaining<'_>,
 ) -> CommandResult {
+    let mut admission = Admission::of(session);
     let (rest, busy) = match remaining {
         Remaining::All => {
             session.order_after_batches(None).await;
@@ -107,10 +108,11 @@ async fn run_rest(
             }
             if matches!(entry.command.group, CommandGroup::Scripting | CommandGroup::Transactions)
                 && load_named_keys(session, entry, request).await
-                && !wait_out_pause(session, entry, request).await?
+                && !wait_out_pause(session, entry, request).await
             {
                 return Ok(());
             }
+            admission.renew(session, entry, request)?;
             return run_on_connection(session, entry, request).await;
         }
         Remaining::Work(mut work, batch_bytes) => {
@@ -121,7 +123,7 @@ async fn run_rest(
                     // After an error the command reads for itself: it may not need the failing part.
                     loads = if session.load_cold_ranges().await.is_ok() { loads + 1 } else { usize::MAX };
                     was_paused = session.shared().pauses.is_active();
-                    if !wait_out_pause(session, entry, request).await? {
+                    if !wait_out_pause(session, entry, request).await {
                         return Ok(());
                     }
                     if intents::must_wait(session, entry, request)
@@ -132,6 +134,7 @@ async fn run_rest(
                     session.interrupt_timing();
                 }
                 session.order_after_batches(batch_bytes).await;
+                admission.renew(session, entry, request)?;
                 if is_cold && session.tracks() {
                     // An invalidation during the wait has ended the tracking of its key.
                     track_reads(session, entry, request, Origin::Queued);
@@ -155,6 +158,7 @@ async fn run_rest(
         Remaining::Rest(rest, busy) => (rest, busy),
     };
     session.settle().await;
+    admission.renew(session, entry, request)?;
     let (outcome, more_busy) = BusyTime::measure(session.continue_work(*rest)).await;
     session.interrupt_timing();
     record_call(session, entry, request, busy.plus(more_busy), outcome.is_err());
@@ -172,18 +176,8 @@ async fn load_named_keys(session: &Session, entry: &CommandEntry, request: Reque
 
 /// Waits for the end of a CLIENT PAUSE that began while the command waited for the disk. Returns
 /// false if its connection is closing.
-async fn wait_out_pause(
-    session: &mut Session,
-    entry: &CommandEntry,
-    request: Request<'_>,
-) -> Result<bool, CommandError> {
-    if !session.shared().pauses.is_active() {
-        return Ok(true);
-    }
-    if !(Box::pin(wait_until_unpaused(session, entry, request)).await && session.refresh_user()) {
-        return Ok(false);
-    }
-    permissions::admit_again(session, entry, request).map(|()| true)
+async fn wait_out_pause(session: &mut Session, entry: &CommandEntry, request: Request<'_>) -> bool {
+    !session.shared().pauses.is_active() || Box::pin(wait_until_unpaused(session, entry, request)).await
 }
 
 #[inline(always)]

@@ -1,8 +1,8 @@
 //! EVAL and related commands: Redis-compatible Lua scripts.
 //!
 //! Guards: a script is one atomic operation on whatever keys it uses. It is as durable as any other
-//! write before it is acknowledged. If keys that it read change while it runs, it is retried, and
-//! only the last attempt takes effect. However long it runs, it yields to the other clients of its
+//! write before it is acknowledged. If keys that it read or its user's permissions change while it runs,
+//! it is retried, and only the last attempt takes effect. However long it runs, it yields to the other clients of its
 //! thread.
 
 use std::sync::Arc;
@@ -411,7 +411,10 @@ impl Body<'_> {
     ) -> AttemptResult<Vec<u8>> {
         scheduler.receives.clear();
         let result = match self {
-            Body::Script(prepared, request) => prepared.run(session, request, attempt, scheduler).await,
+            Body::Script(prepared, request) => match scheduler.admit_again(session, request) {
+                Ok(()) => prepared.run(session, request, attempt, scheduler).await,
+                Err(error) => AttemptResult::Failed(error),
+            },
             Body::Receives(receives) => Box::pin(receives.repeat(session, attempt, scheduler)).await,
         };
         if !matches!(result, AttemptResult::Failed(_)) {
@@ -435,8 +438,14 @@ pub(super) async fn commit(
         return Ok(reply.await?.unwrap_or_default());
     }
     for _ in 0..ATTEMPTS_MAX {
+        scheduler.wait_out_pause(session).await?;
         let mut attempt = ScriptAttempt::default();
-        let reply = match body.run(session, &mut attempt, scheduler).await {
+        let result = body.run(session, &mut attempt, scheduler).await;
+        if !scheduler.may_finish(session, attempt.publishes)? {
+            scheduler.record_conflict(session).await;
+            continue;
+        }
+        let reply = match result {
             AttemptResult::Done(reply) => reply,
             AttemptResult::Retry(pending) => {
                 pending.await?;

@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_lua::{FunctionCall, RunGuard};
-use corering_resp::OwnedRequest;
+use corering_resp::{OwnedRequest, Request};
 
+use super::admin::pauses::wait_while_paused;
+use super::permissions::{self, Admission};
 use super::script_receives::Receives;
-use super::table::CommandEntry;
+use super::table::{self, CommandEntry};
 use crate::command::spec::{CommandGroup, Flags};
-use crate::connection::session::Session;
+use crate::connection::{DISCONNECTED, Session};
 
 /// Time that a script may run before it yields its thread, in milliseconds.
 const TIME_SLICE_MS: u64 = 1;
@@ -39,6 +41,11 @@ pub struct ScriptScheduler {
     pub function: Option<(Vec<u8>, OwnedRequest)>,
     /// Set once the script has outlasted one time slice or runs exclusively.
     run: Option<RunGuard>,
+    admission: Admission,
+    /// The user's permissions have changed since the request was admitted.
+    has_new_rules: bool,
+    /// The last attempt was discarded because writes were paused.
+    is_paused: bool,
 }
 
 impl ScriptScheduler {
@@ -55,7 +62,46 @@ impl ScriptScheduler {
             receivers: Default::default(),
             function: None,
             run: None,
+            admission: Admission::of(session),
+            has_new_rules: false,
+            is_paused: false,
         }
+    }
+
+    /// Call it after an attempt's last command. Returns false if the user's permissions have changed since the
+    /// attempt began, or its writes are now paused. Its result must then be discarded, even an error, and it runs again.
+    pub fn may_finish(&mut self, session: &mut Session, writes: bool) -> Result<bool, CommandError> {
+        let (is_current, pauses) = (self.admission.is_current(session), &session.shared().pauses);
+        self.is_paused = pauses.is_active()
+            && (writes || self.wrote)
+            && session.replayed.is_none()
+            && pauses.wait(true, session.monotonic_ms()).is_some();
+        if self.is_paused || !matches!(is_current, Ok(true)) {
+            self.has_new_rules |= !matches!(is_current, Ok(true));
+            self.receives.clear();
+        }
+        Ok(is_current? && !self.is_paused)
+    }
+
+    /// Waits for the end of a pause that has discarded the last attempt. Returns whether there was one.
+    pub async fn wait_out_pause(&mut self, session: &mut Session) -> Result<bool, CommandError> {
+        if !std::mem::take(&mut self.is_paused) {
+            return Ok(false);
+        }
+        // Other clients must not wait for it meanwhile.
+        (self.run, self.wrote) = (None, false);
+        if !Box::pin(wait_while_paused(session, true)).await {
+            return Err(DISCONNECTED);
+        }
+        let now = session.monotonic_ms();
+        (self.started_ms, self.running_since_ms) = (now, now);
+        Ok(true)
+    }
+
+    /// Checks the client's request before an attempt, if the rules have changed since its admission.
+    pub fn admit_again(&self, session: &Session, request: Request<'_>) -> CommandResult {
+        let entry = self.has_new_rules.then(|| table::find_for_request(request)).flatten();
+        entry.map_or(Ok(()), |entry| permissions::admit_again(session, entry, request))
     }
 
     /// A script that waits for another group delays no client.

@@ -28,6 +28,10 @@ impl Shared {
         for client in self.registry.all_with_forwarded() {
             client.rights.refresh(&self.accounts);
             client.mailbox.wake();
+            if client.rights.is_user_deleted() {
+                // Its thread ends a reply that is being sent.
+                self.registry.wake_thread(client.thread());
+            }
         }
         Ok(changed)
     }

@@ -35,4 +35,5 @@ mod users;
 pub mod wait_lines;
 pub mod watches;
 
+pub use self::replies::DISCONNECTED;
 pub use self::session::{MigratedSession, ReplyMode, Session};

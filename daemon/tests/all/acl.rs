@@ -596,6 +596,8 @@ fn a_long_reply_ends_when_its_user_is_deleted() {
         admin.ok("ACL SETUSER reader on >secret ~* +@all");
         let mut reader = Client::connect(cluster.port(node));
         until("the node knows the user", || !reader.cmd("AUTH reader secret").is_error());
+        assert!(!reader.cmd("SESSION.OPEN TTL 600000 BIND 0").is_error());
+        assert!(!reader.cmd("LOCK.ACQUIRE door").is_error());
         reader.ok("REPLCONF rdb-only 1");
         reader.ok("REPLCONF capa eof");
         reader.send_raw(format!("{command}\r\n").as_bytes()).unwrap();
@@ -604,6 +606,7 @@ fn a_long_reply_ends_when_its_user_is_deleted() {
         assert_eq!(admin.integer("ACL DELUSER reader"), 1);
         let mut observer = Client::connect(cluster.port(node));
         until("it is disconnected", || !observer.text("CLIENT LIST").contains("user=reader"));
+        until("its lock is released", || admin.cmd("LOCK.LIST") == Value::Array(Vec::new()));
         let mut rest = Vec::new();
         let _ = stream.read_to_end(&mut rest);
         assert!(rest.len() < LEN / 2, "{command} at node {node}: {} bytes", rest.len());

@@ -63,6 +63,7 @@ mod pubsub;
 mod references;
 mod released;
 mod reply_limits;
+mod running_requests;
 mod scripts;
 mod services;
 mod settings;

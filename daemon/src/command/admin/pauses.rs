@@ -60,6 +60,11 @@ fn is_read_only(entry: &CommandEntry) -> bool {
 pub async fn wait_until_unpaused(session: &mut Session, entry: &CommandEntry, request: Request<'_>) -> bool {
     let writes = may_write_or_publish(session, entry, request);
     session.settle().await;
+    wait_while_paused(session, writes).await
+}
+
+/// Like [`wait_until_unpaused`], for a command that has already begun.
+pub async fn wait_while_paused(session: &mut Session, writes: bool) -> bool {
     while let Some((ended, left_ms)) = session.shared().pauses.wait(writes, session.monotonic_ms()) {
         let timeout = session.timer(Some(Duration::from_millis(left_ms)));
         let ended = async {

@@ -103,6 +103,9 @@ async fn try_once(
 ) -> Result<Response, CommandError> {
     let (receipt, repeated) = (session.ctx().receipt, RefCell::new(None));
     let body = async |session: &mut Session, attempt: &mut ScriptAttempt, scheduler: &mut ScriptScheduler| {
+        if let Err(error) = scheduler.admit_again(session, request) {
+            return AttemptResult::Failed(error);
+        }
         let spanning = scheduler.spanning.as_mut().expect("`commit` has set it");
         let run = async {
             let response =

@@ -23,8 +23,8 @@ use crate::command::services::deferred::{NOT_DEFERRABLE, parse_call};
 use crate::command::table::CommandEntry;
 use crate::command::tx::interactive::*;
 use crate::command::tx::prepared::reply_prepared;
-use crate::connection::Session;
 use crate::connection::transactions::InteractiveTx;
+use crate::connection::{DISCONNECTED, Session};
 
 /// The error of a command, or of the span that ran it.
 enum Failure {
@@ -152,6 +152,7 @@ async fn step(session: &mut Session, span: &mut Span, name: &str, request: Reque
     let number = match name {
         "get" => {
             let found = span.get(keyspace, argument).await?;
+            require_open(session, span)?;
             session.count_lookup(argument, found.is_some());
             return Ok(reply_value(&mut session.reply(), found.as_ref())?);
         }
@@ -195,6 +196,14 @@ async fn step(session: &mut Session, span: &mut Span, name: &str, request: Reque
     Ok(())
 }
 
+/// A read may have waited for its group. A user who has lost permissions meanwhile has lost the transaction too.
+fn require_open(session: &mut Session, span: &mut Span) -> CommandResult {
+    if !session.refresh_user() {
+        return Err(DISCONNECTED);
+    }
+    session.transactions().with(span.own_part().id(), |_| Ok(()))
+}
+
 async fn get_for_update(session: &mut Session, span: &mut Span, key: &[u8]) -> Result<(), Failure> {
     let keyspace = session.keyspace();
     let mut locked = span.try_lock(keyspace, key).await?;
@@ -205,6 +214,7 @@ async fn get_for_update(session: &mut Session, span: &mut Span, key: &[u8]) -> R
         };
         locked = result?;
     }
+    require_open(session, span)?;
     let found = locked.flatten();
     session.count_lookup(key, found.is_some());
     Ok(reply_value(&mut session.reply(), found.as_ref())?)
@@ -219,6 +229,7 @@ async fn scan(session: &mut Session, span: &mut Span, request: Request<'_>) -> R
         encode_entries(session, &entries, &mut found)?;
         count += entries.len();
         if is_last || count == limit {
+            require_open(session, span)?;
             return Ok(reply_entries(session, &found, count).await?);
         }
     }
@@ -228,6 +239,7 @@ async fn set(session: &mut Session, span: &mut Span, request: Request<'_>) -> Re
     let (keyspace, key, options) = (session.keyspace(), request.arg(1), StringOptions::parse_set(request)?);
     let expiry = options.expiry(session.wall_ms(), "tx.set")?;
     let found = if options.is_plain() { None } else { span.get(keyspace, key).await? };
+    require_open(session, span)?;
     let written: Option<Expiry> = expiry_if_allowed(&options, expiry, found.as_ref())?;
     if let Some(expiry) = written {
         span.write(vec![Write::Put { keyspace, key, value: request.arg(2), expiry, session: None }]).await?;

@@ -165,6 +165,10 @@ impl Spanning {
         } else if let Some(decision) = self.txn.prepare().await.map_err(command_error)? {
             session.ctx().add_decision(&mut attempt, &decision.key.clone(), Box::new(move |tx| decision.write(tx)));
         }
+        // The groups may have taken long to answer.
+        if permissions::have_changed(session) {
+            return Err(CONFLICT);
+        }
         session.ctx().commit_script(attempt, receipt).await?.then(|| self.txn.committed()).ok_or(CONFLICT)
     }
 
@@ -211,6 +215,9 @@ pub async fn commit<T>(
             let result = body(session, &mut attempt, scheduler).await;
             let spanning = scheduler.spanning.take().expect("the body leaves it in place");
             used.extend(spanning.txn.groups());
+            if !scheduler.may_finish(session, spanning.writes || attempt.publishes)? {
+                return Err(CONFLICT);
+            }
             match result {
                 AttemptResult::Done(value) => {
                     spanning.commit(session, attempt, |order| receipt(&value, order)).await?;
@@ -225,6 +232,9 @@ pub async fn commit<T>(
             Err(error) if error == UNAVAILABLE => (error, false),
             result => return result,
         };
+        if scheduler.wait_out_pause(session).await? {
+            deadline_ms = None;
+        }
         let now_ms = session.monotonic_ms();
         if now_ms > *deadline_ms.get_or_insert(now_ms + wait_ms_max(session)) || session.is_attempt_over() {
             let groups = session.cluster().map(|cluster| cluster.groups()).filter(|_| error == UNAVAILABLE);
@@ -293,6 +303,9 @@ async fn run_on_keys(session: &mut Session, entry: &CommandEntry, request: Reque
         return Box::pin(blocking::run(session, request, wait)).await;
     }
     let body = async |session: &mut Session, attempt: &mut ScriptAttempt, scheduler: &mut ScriptScheduler| {
+        if let Err(error) = scheduler.admit_again(session, request) {
+            return AttemptResult::Failed(error);
+        }
         let spanning = scheduler.spanning.as_mut().expect("`commit` has set it");
         let response = spanning.run(session.ctx(), attempt, request).await;
         response.map(ExecResult::Replied).map_or_else(AttemptResult::Failed, AttemptResult::Done)

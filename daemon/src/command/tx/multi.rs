@@ -18,6 +18,7 @@ use corering_resp::{OwnedRequest, Request};
 
 use crate::command::admit::{Origin, admit};
 use crate::command::lock::guard::guards_of;
+use crate::command::permissions::Admission;
 use crate::command::reach::Reach;
 use crate::command::script_receives::count_attempts;
 use crate::command::services::{is_all_or_nothing, is_barrier};
@@ -176,27 +177,15 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
         if has_scripts {
             return exec_with_scripts(session, &queue, &watched).await;
         }
-        let selected = session.keyspace();
-        let (mut batch, issued_ms) = (ExecBatch::default(), session.wall_ms());
-        for (entry, request) in queued_commands(&queue).filter(|(entry, _)| is_in_atomic_op(entry)) {
-            batch.is_all_or_nothing |= is_all_or_nothing(entry, request);
-            if is_barrier(entry, request) {
-                batch.mark_barrier();
+        let (selected, issued_ms, mut admission) = (session.keyspace(), session.wall_ms(), Admission::of(session));
+        let batch = loop {
+            // This may wait for the disk.
+            let batch = prepare_batch(session, &queue).await?;
+            if admission.is_current(session)? {
+                break batch;
             }
-            let prepared = match admit(session, entry, request, Origin::Queued) {
-                Ok(()) => run::prepare_command(session, entry, request).await,
-                Err(error) => {
-                    batch.is_all_or_nothing |= entry.command.name == "guard";
-                    Err(error)
-                }
-            };
-            if prepared.is_err()
-                && let Some((guards, _)) = guards_of(entry, request)?
-            {
-                batch.guards.extend(guards);
-            }
-            batch.add(prepared);
-        }
+            session.select(selected);
+        };
         match session.ctx().run_exec_batch(batch, watched, issued_ms).await {
             Ok(results) => reply_exec(session, &queue, selected, results).await,
             Err(error) => {
@@ -205,6 +194,30 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
             }
         }
     })
+}
+
+async fn prepare_batch(session: &mut Session, queue: &MultiQueue) -> Result<ExecBatch, CommandError> {
+    let mut batch = ExecBatch::default();
+    for (entry, request) in queued_commands(queue).filter(|(entry, _)| is_in_atomic_op(entry)) {
+        batch.is_all_or_nothing |= is_all_or_nothing(entry, request);
+        if is_barrier(entry, request) {
+            batch.mark_barrier();
+        }
+        let prepared = match admit(session, entry, request, Origin::Queued) {
+            Ok(()) => run::prepare_command(session, entry, request).await,
+            Err(error) => {
+                batch.is_all_or_nothing |= entry.command.name == "guard";
+                Err(error)
+            }
+        };
+        if prepared.is_err()
+            && let Some((guards, _)) = guards_of(entry, request)?
+        {
+            batch.guards.extend(guards);
+        }
+        batch.add(prepared);
+    }
+    Ok(batch)
 }
 
 /// Queues the commands that the client's node has accepted for a forwarded EXEC.
@@ -312,10 +325,14 @@ async fn run_in_data_group(
 async fn exec_with_scripts(session: &mut Session, queue: &MultiQueue, watched: &[WatchedKey]) -> CommandResult {
     let selected = session.keyspace();
     let mut scheduler = script_scheduler::ScriptScheduler::start(session);
+    let writes = queued_commands(queue).any(|(entry, _)| entry.command.flags.has(Flags::WRITE));
     for _ in 0..script::ATTEMPTS_MAX {
         session.select(selected);
+        scheduler.wait_out_pause(session).await?;
         let mut attempt = session.ctx().attempt_if(watched);
-        match try_queued_commands(session, queue, &mut attempt, &mut scheduler).await {
+        let result = try_queued_commands(session, queue, &mut attempt, &mut scheduler).await;
+        match result {
+            _ if !scheduler.may_finish(session, writes || attempt.publishes)? => {}
             AttemptResult::Retry(pending) => {
                 pending.await?;
                 continue;
