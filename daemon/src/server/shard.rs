@@ -34,6 +34,8 @@ use crate::connection::transport::Transport;
 const TICK: Duration = Duration::from_millis(100);
 /// How often housekeeping checks every connection.
 const SWEEP_MS: u64 = 1000;
+/// A deleted user still gets a reply of this size, such as the one to its own `ACL DELUSER`.
+const SHORT_REPLY_BYTES: u64 = 64 << 10;
 /// How often shard 0 rebalances connections.
 const REBALANCE_MS: u64 = 200;
 /// How often housekeeping renews the lock sessions that are bound to connections.
@@ -365,7 +367,11 @@ impl ShardServer {
                     ("unread_messages", "it does not read its messages")
                 }
                 // It would notice only after its reply, which may be a whole export.
-                Phase::Sending { .. } if client.rights.is_user_deleted() => ("user_changed", "its user was deleted"),
+                Phase::Sending { bytes }
+                    if (bytes > SHORT_REPLY_BYTES || idle_ms >= SWEEP_MS) && client.rights.is_user_deleted() =>
+                {
+                    ("user_changed", "its user was deleted")
+                }
                 Phase::Receiving if client.is_subscriber() => continue,
                 Phase::Receiving if idle_timeout_ms > 0 && idle_ms > idle_timeout_ms => {
                     ("timeout", "it was idle for too long")
