@@ -21,6 +21,7 @@ use crate::command::reach::Reach;
 use crate::command::script::error_in;
 use crate::command::spec::Flags;
 use crate::command::table;
+use crate::connection::DISCONNECTED;
 use crate::connection::forwarding::batch::Batch;
 use crate::connection::registry::ClientFlags;
 
@@ -135,7 +136,8 @@ impl Routing<'_> {
     }
 
     pub(super) async fn ask(&mut self, group: GroupId, request: Request<'_>) -> Result<Answer, CommandError> {
-        self.try_ask(group, request).await?.ok_or(NO_OWNER)
+        let answer = self.try_ask(group, request).await?;
+        answer.ok_or(if self.session.is_closing() { DISCONNECTED } else { NO_OWNER })
     }
 
     /// Cluster clients add up some replies of all nodes. At the slot port, those commands therefore
@@ -164,7 +166,7 @@ impl Routing<'_> {
         while slot < SLOTS {
             slot = match self.ask(GroupId(slot), request).await {
                 Ok((_, end)) => end,
-                Err(error) if slot > 0 && !error.as_bytes().starts_with(b"UNKNOWN ") => {
+                Err(error) if slot > 0 && error != DISCONNECTED && !error.as_bytes().starts_with(b"UNKNOWN ") => {
                     let text = String::from_utf8_lossy(error.as_bytes());
                     let cause = text.split_once(' ').map_or(&*text, |(_, cause)| cause);
                     return Err(CommandError::text(format!(
