@@ -122,13 +122,13 @@ async fn run_rest(
                 if is_cold {
                     // After an error the command reads for itself: it may not need the failing part.
                     loads = if session.load_cold_ranges().await.is_ok() { loads + 1 } else { usize::MAX };
-                    was_paused = session.shared().pauses.is_active();
-                    if !wait_out_pause(session, entry, request).await {
-                        return Ok(());
-                    }
                     if intents::must_wait(session, entry, request)
                         && !Box::pin(intents::wait(session, entry, request)).await?
                     {
+                        return Ok(());
+                    }
+                    was_paused = session.shared().pauses.is_active();
+                    if !wait_out_pause(session, entry, request).await {
                         return Ok(());
                     }
                     session.interrupt_timing();

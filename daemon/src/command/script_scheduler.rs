@@ -71,11 +71,8 @@ impl ScriptScheduler {
     /// Call it after an attempt's last command. Returns false if the user's permissions have changed since the
     /// attempt began, or its writes are now paused. Its result must then be discarded, even an error, and it runs again.
     pub fn may_finish(&mut self, session: &mut Session, writes: bool) -> Result<bool, CommandError> {
-        let (is_current, pauses) = (self.admission.is_current(session), &session.shared().pauses);
-        self.is_paused = pauses.is_active()
-            && (writes || self.wrote)
-            && session.replayed.is_none()
-            && pauses.wait(true, session.monotonic_ms()).is_some();
+        let is_current = self.admission.is_current(session);
+        self.is_paused = (writes || self.wrote) && session.pauses_writes();
         if self.is_paused || !matches!(is_current, Ok(true)) {
             self.has_new_rules |= !matches!(is_current, Ok(true));
             self.receives.clear();

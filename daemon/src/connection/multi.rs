@@ -1,5 +1,7 @@
 //! A client's MULTI state: the commands queued for EXEC, and the watched keys.
 
+use std::collections::BTreeMap;
+
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::watched::{Summarize, WatchedKey};
 use corering_resp::{OwnedRequest, Request};
@@ -14,6 +16,8 @@ pub struct MultiQueue {
     bytes: usize,
     /// A command was refused, so EXEC will be refused too.
     pub refused: bool,
+    /// The replies of the commands that ran before the atomic part, by position.
+    pub early_replies: BTreeMap<usize, Result<Vec<u8>, CommandError>>,
 }
 
 impl Session {

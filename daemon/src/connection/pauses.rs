@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_channel::oneshot;
 use parking_lot::Mutex;
 
+use super::session::Session;
+
 /// The commands that a pause delays.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub enum PauseMode {
@@ -72,6 +74,15 @@ impl Pauses {
         let (sender, ended) = oneshot::channel();
         state.waiting.push(sender);
         Some((ended, until_ms - now_ms))
+    }
+}
+
+impl Session {
+    /// Whether a pause delays this connection's writes now.
+    #[inline]
+    pub fn pauses_writes(&self) -> bool {
+        let pauses = &self.shared().pauses;
+        pauses.is_active() && self.replayed.is_none() && pauses.wait(true, self.monotonic_ms()).is_some()
     }
 }
 

@@ -327,15 +327,20 @@ pub async fn run_deferred(
         if let Err(error) = wait_for_scripts(session, entry).await {
             return multi::reject(session, request, error);
         }
-        if session.shared().pauses.is_active() && !pauses::wait_until_unpaused(session, entry, request).await {
-            return;
-        }
-        if queue_for_exec(session, entry, request) {
-            return;
-        }
-        if intents::must_wait(session, entry, request) {
+        loop {
+            if session.shared().pauses.is_active() && !pauses::wait_until_unpaused(session, entry, request).await {
+                return;
+            }
+            if queue_for_exec(session, entry, request) {
+                return;
+            }
+            if !intents::must_wait(session, entry, request) {
+                break;
+            }
             match Box::pin(intents::wait(session, entry, request)).await {
-                Ok(true) => {}
+                // A pause may have begun meanwhile.
+                Ok(true) if pauses::delays(session, entry, request) => {}
+                Ok(true) => break,
                 Ok(false) => return,
                 Err(error) => return multi::reject(session, request, error),
             }

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use corering_connect::{ConnectOptions, Connection};
+
 use crate::cluster_groups::{expect, grow, text};
 use crate::common::cluster::Cluster;
 use crate::common::{Client, Server};
@@ -95,6 +97,63 @@ fn a_script_does_not_commit_during_a_pause() {
         admin.ok("CLIENT UNPAUSE");
         assert_eq!([outcome(user), admin.text("GET b")], ["old", "user"], "{request}");
     });
+}
+
+#[test]
+fn a_write_that_waits_for_a_held_key_does_not_commit_during_a_pause() {
+    let server = Server::standalone(&[]);
+    let mut admin = server.client();
+    let db = Connection::connect(&format!("corering://127.0.0.1:{}", server.port), ConnectOptions::default()).unwrap();
+    for request in ["SET a user", "DEL a", "FLUSHDB", "MULTI|APPEND a user|EXEC"] {
+        admin.ok("SET a old");
+        let id = admin.text("TX.BEGIN");
+        expect(&mut admin, &format!("TX.SET {id} a held => OK\nTX.PREPARE {id} {id} => OK"));
+        let user = begin(&mut admin, server.port, request);
+        admin.ok("CLIENT PAUSE 600000 WRITE");
+        // The library ignores pauses.
+        assert!(db.rollback_prepared(&id).wait().unwrap());
+        std::thread::sleep(Duration::from_millis(100));
+        expect(&mut admin, "GET a => old\nCLIENT UNPAUSE => OK");
+        outcome(user);
+        assert_ne!(text(&admin.cmd("GET a")), "old", "{request}");
+    }
+}
+
+fn exec(client: &mut Client, commands: &[&str]) -> String {
+    client.ok("MULTI");
+    commands.iter().for_each(|command| assert_eq!(text(&client.cmd(command)), "QUEUED"));
+    text(&client.cmd("EXEC"))
+}
+
+#[test]
+fn a_revocation_in_a_transaction_precedes_its_writes() {
+    let (server, replicated, grown) = (Server::standalone(&[]), Cluster::new(&[]), grown());
+    for port in [server.port, replicated.port(0), grown.port(0)] {
+        let mut admin = Client::connect(port);
+        for revocation in REVOCATIONS {
+            let user = begin(&mut admin, port, "BLPOP a 0");
+            let replies = exec(&mut admin, &["SET b 1", revocation, "RPUSH a secret"]);
+            assert!(["OK 1 1", "OK OK 1"].contains(&replies.as_str()), "{revocation}: {replies}");
+            assert!(!outcome(user).contains("secret") && text(&admin.cmd("LPOP a")) == "secret", "{revocation}");
+        }
+        let user = begin(&mut admin, port, "BLPOP a 0");
+        assert_eq!(exec(&mut admin, &["RPUSH a secret", "ACL DELUSER u"]), "1 1");
+        assert!(!outcome(user).contains("secret") && text(&admin.cmd("LPOP a")) == "secret");
+        admin.ok("ACL SETUSER u");
+        // The commands on users keep their order, and none runs if a watched key has changed.
+        assert_eq!(
+            exec(&mut admin, &["ACL SETUSER u +get", "ACL DELUSER u", "SET b 1", "ACL USERS"]),
+            "OK 1 OK default"
+        );
+        expect(&mut admin, "ACL SETUSER u => OK\nWATCH c => OK");
+        Client::connect(port).ok("SET c 1");
+        exec(&mut admin, &["ACL DELUSER u", "SET b 2"]);
+        expect(&mut admin, "ACL USERS => default u\nGET b => 1\nWATCH c => OK");
+        assert_eq!(exec(&mut admin, &["ACL DELUSER u", "SET b 2"]), "1 OK");
+        let sha = "bc70ae583496ef68242126e5f723b4224435af02";
+        let replies = exec(&mut admin, &["SCRIPT LOAD return(7)", &format!("EVALSHA {sha} 1 a")]);
+        assert_eq!(replies, format!("{sha} 7"));
+    }
 }
 
 #[test]

@@ -56,6 +56,11 @@ fn is_read_only(entry: &CommandEntry) -> bool {
     entry.command.flags.has(Flags::READONLY)
 }
 
+pub fn delays(session: &Session, entry: &CommandEntry, request: Request<'_>) -> bool {
+    let pauses = &session.shared().pauses;
+    pauses.is_active() && pauses.wait(may_write_or_publish(session, entry, request), session.monotonic_ms()).is_some()
+}
+
 /// Waits until no pause applies to this command. Returns false if the client disconnected.
 pub async fn wait_until_unpaused(session: &mut Session, entry: &CommandEntry, request: Request<'_>) -> bool {
     let writes = may_write_or_publish(session, entry, request);

@@ -16,6 +16,8 @@ use corering_exec::receipts::{ReceiptOrder, join_exec_results, split_exec_result
 use corering_exec::watched::WatchedKey;
 use corering_resp::{OwnedRequest, Request};
 
+use super::early_commands;
+use crate::command::admin::pauses::wait_while_paused;
 use crate::command::admit::{Origin, admit};
 use crate::command::lock::guard::guards_of;
 use crate::command::permissions::Admission;
@@ -28,7 +30,7 @@ use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Han
 use crate::command::table::{self, CommandEntry};
 use crate::command::{cache_rules, run, script, script_scheduler};
 use crate::connection::multi::MultiQueue;
-use crate::connection::session::Session;
+use crate::connection::{DISCONNECTED, Session};
 
 const BASE: Flags = Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE);
 const FAST: Flags = BASE.or(Flags::FAST).or(Flags::ALLOW_BUSY);
@@ -150,13 +152,17 @@ fn is_in_atomic_op(entry: &CommandEntry) -> bool {
 }
 
 /// Returns the queued commands.
-fn queued_commands(queue: &MultiQueue) -> impl Iterator<Item = (&'static CommandEntry, Request<'_>)> {
+pub(super) fn queued_commands(queue: &MultiQueue) -> impl Iterator<Item = (&'static CommandEntry, Request<'_>)> {
     queue.requests.iter().filter_map(|(index, request)| Some((table::entry_at(*index)?, request.request())))
+}
+
+fn has_writes(queue: &MultiQueue) -> bool {
+    queued_commands(queue).any(|(entry, _)| entry.command.flags.has(Flags::WRITE))
 }
 
 fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let (queue, watched) = session.end_multi().ok_or(CommandError::fixed("ERR EXEC without MULTI"))?;
+        let (mut queue, watched) = session.end_multi().ok_or(CommandError::fixed("ERR EXEC without MULTI"))?;
         if queue.refused {
             return Err(EXEC_ABORT);
         }
@@ -166,6 +172,11 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
         cache_rules::check_space(session, queued_commands(&queue)).map_err(|error| exec_abort(&error))?;
         for (entry, request) in queued_commands(&queue) {
             guards_of(entry, request).map_err(|error| exec_abort(&error))?;
+        }
+        if queued_commands(&queue).any(|(entry, _)| !is_in_atomic_op(entry))
+            && !Box::pin(early_commands::run(session, &mut queue, &watched)).await?
+        {
+            return reply_exec(session, &queue, session.keyspace(), None).await;
         }
         let has_scripts = queued_commands(&queue).any(|(entry, _)| script::runs_script(entry));
         if let Some(slots) = session.client().slots()
@@ -177,14 +188,18 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
         if has_scripts {
             return exec_with_scripts(session, &queue, &watched).await;
         }
-        let (selected, issued_ms, mut admission) = (session.keyspace(), session.wall_ms(), Admission::of(session));
-        let batch = loop {
+        let (selected, mut admission) = (session.keyspace(), Admission::of(session));
+        let (issued_ms, batch) = loop {
             // This may wait for the disk.
-            let batch = prepare_batch(session, &queue).await?;
-            if admission.is_current(session)? {
-                break batch;
+            let prepared = (session.wall_ms(), prepare_batch(session, &queue).await?);
+            let is_paused = session.pauses_writes() && has_writes(&queue);
+            if admission.is_current(session)? && !is_paused {
+                break prepared;
             }
             session.select(selected);
+            if is_paused && !Box::pin(wait_while_paused(session, true)).await {
+                return Err(DISCONNECTED);
+            }
         };
         match session.ctx().run_exec_batch(batch, watched, issued_ms).await {
             Ok(results) => reply_exec(session, &queue, selected, results).await,
@@ -271,8 +286,11 @@ async fn reply_exec(
     session.reply().array(queue.requests.len());
     let (mut results, mut is_skipped) = (results.into_iter(), false);
     let mut receivers = Receivers::default();
-    for (entry, request) in queued_commands(queue) {
-        let result = is_in_atomic_op(entry).then(|| results.next()).flatten();
+    for (at, (entry, request)) in queued_commands(queue).enumerate() {
+        let result = match queue.early_replies.get(&at).cloned() {
+            Some(reply) => Some(ExecResult::Replied(reply.map_or_else(Response::Failed, Response::Raw))),
+            None => is_in_atomic_op(entry).then(|| results.next()).flatten(),
+        };
         if is_skipped && matches!(entry.command.name, "saga.complete" | "mq.ack") {
             let name = entry.command.name.to_ascii_uppercase();
             tracing::warn!(
@@ -325,14 +343,13 @@ async fn run_in_data_group(
 async fn exec_with_scripts(session: &mut Session, queue: &MultiQueue, watched: &[WatchedKey]) -> CommandResult {
     let selected = session.keyspace();
     let mut scheduler = script_scheduler::ScriptScheduler::start(session);
-    let writes = queued_commands(queue).any(|(entry, _)| entry.command.flags.has(Flags::WRITE));
     for _ in 0..script::ATTEMPTS_MAX {
         session.select(selected);
         scheduler.wait_out_pause(session).await?;
         let mut attempt = session.ctx().attempt_if(watched);
         let result = try_queued_commands(session, queue, &mut attempt, &mut scheduler).await;
         match result {
-            _ if !scheduler.may_finish(session, writes || attempt.publishes)? => {}
+            _ if !scheduler.may_finish(session, has_writes(queue) || attempt.publishes)? => {}
             AttemptResult::Retry(pending) => {
                 pending.await?;
                 continue;
