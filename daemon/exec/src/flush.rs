@@ -6,6 +6,7 @@
 //! Crash leaves: a sweep's intent record, with the databases and the last commit affected. The next
 //! start deletes the remaining keys before it serves any client.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -18,6 +19,7 @@ use futures_lite::future;
 use super::METADATA;
 use super::cell::Response;
 use super::context::CommandContext;
+use super::errors::{CommandError, CommandResult};
 use super::operation::{Notification, Operation};
 use crate::config::DATABASES;
 
@@ -34,14 +36,20 @@ pub async fn run<F: Future<Output = ()>>(
     ctx: &CommandContext,
     keyspace: Option<Keyspace>,
     yield_now: impl Fn() -> F,
-) -> Result<(), Error> {
+) -> CommandResult {
     let options = ctx.write_options(Expiry::NEVER);
     databases(keyspace).try_for_each(|database| ctx.client().revoke_refills(Keyspace(database)))?;
     let client = &ctx.client().failing_at_damaged_blocks();
-    match (Sweep { client, databases: databases(keyspace), options, yield_now }).run().await {
+    let (sweep, has_begun) = (Sweep { client, databases: databases(keyspace), options, yield_now }, Cell::new(false));
+    match sweep.run(&has_begun).await {
         // Only a range delete reaches the keys of a damaged block, and is sure to fit on a full disk.
         Err(error) if hides_keys(&error) || matches!(error, Error::NoSpace { .. }) => {
             client.run_over(Keys::All, Vec::new(), options, move |tx| delete_ranges(tx, databases(keyspace))).await?;
+        }
+        // `TRYAGAIN` would promise that nothing was deleted.
+        Err(error) if has_begun.get() && error.is_retryable() => {
+            ctx.services.key_counts.clear();
+            return Err(CommandError::text(format!("UNKNOWN the flush may have deleted some keys: {error}")));
         }
         swept => swept?,
     }
@@ -140,7 +148,8 @@ struct Sweep<'a, R> {
 }
 
 impl<R: Fn() -> F, F: Future<Output = ()>> Sweep<'_, R> {
-    async fn run(&self) -> Result<(), Error> {
+    /// Sets `has_begun` before the first of several commits.
+    async fn run(&self, has_begun: &Cell<bool>) -> Result<(), Error> {
         // The snapshot sees every commit up to its version and no later one. So after a crash, the
         // version alone identifies the keys to delete.
         let snapshot = self.client.snapshot_async().await?;
@@ -149,6 +158,7 @@ impl<R: Fn() -> F, F: Future<Output = ()>> Sweep<'_, R> {
         }
         let intent = encode_intent(&self.databases, snapshot.version());
         self.client.put(METADATA, &intent, b"", self.options).await?;
+        has_begun.set(true);
         let deleted = self.delete_all(&snapshot, snapshot.version(), &IntentSet::default()).await;
         // Delete the intent record after an error too, so that the remaining keys do not vanish
         // unexpectedly later.

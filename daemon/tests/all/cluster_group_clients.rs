@@ -274,13 +274,18 @@ fn a_purge_waits_for_the_transaction_that_holds_its_key() {
 }
 
 #[test]
-fn a_flush_that_stops_at_a_held_key_does_not_claim_to_have_done_nothing() {
+fn a_flush_or_migration_that_stops_at_a_held_key_does_not_claim_to_have_done_nothing() {
     let cluster = one_node();
     grow(&cluster);
     let mut client = connect(cluster.port(0), &["MSET a 1 b 1"]);
     let id = client.text("TX.BEGIN");
     expect(&mut client, &format!("TX.SET {id} a 2 => OK\nTX.PREPARE {id} held => OK"));
     expect(&mut client, "FLUSHDB => UNKNOWN the command was executed only for the slots below 12288…\nEXISTS b => 0");
+    client.ok("SET b 1");
+    let target = crate::common::Server::standalone(&[]);
+    let command = format!("MIGRATE 127.0.0.1 {}  0 60000 KEYS b a", target.port);
+    let reply = text(&client.call(&Vec::from_iter(command.split(' '))));
+    assert!(reply.starts_with("UNKNOWN the command was executed only for some of the keys"), "{reply}");
 }
 
 /// `rival` has the commands of a transaction whose id is `#`.

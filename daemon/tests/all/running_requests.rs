@@ -7,7 +7,7 @@ use corering_connect::{ConnectOptions, Connection};
 
 use crate::cluster_groups::{expect, grow, text};
 use crate::common::cluster::Cluster;
-use crate::common::{Client, Server};
+use crate::common::{Client, Server, until};
 
 /// Computes for half a second, then writes `b` and returns `a`.
 const SLOW: &str = "local from = os.clock() while os.clock() - from < 0.5 do end \
@@ -117,6 +117,23 @@ fn a_write_that_waits_for_a_held_key_does_not_commit_during_a_pause() {
         outcome(user);
         assert_ne!(text(&admin.cmd("GET a")), "old", "{request}");
     }
+}
+
+/// With a history, a flush deletes key by key. It may have ended before the prepare.
+#[test]
+fn a_flush_that_meets_a_held_key_midway_does_not_claim_to_have_done_nothing() {
+    let server = Server::standalone(&["--history-bytes", "64mb", "--enable-debug-command", "yes"]);
+    let mut admin = server.client();
+    admin.ok("DEBUG POPULATE 100000");
+    admin.ok("MSET a 1 z 1");
+    let id = admin.text("TX.BEGIN");
+    admin.ok(&format!("TX.SET {id} z 2"));
+    let mut flusher = server.client();
+    flusher.send_raw(b"FLUSHDB\r\n").unwrap();
+    until("the flush has begun", || admin.integer("EXISTS a") == 0);
+    admin.cmd(&format!("TX.PREPARE {id} held"));
+    let said = outcome(flusher);
+    assert!(said == "OK" || said.starts_with("UNKNOWN the flush may have deleted some keys"), "{said}");
 }
 
 fn exec(client: &mut Client, commands: &[&str]) -> String {

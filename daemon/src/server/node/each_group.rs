@@ -80,6 +80,13 @@ fn percent_used(cache: &[Value], all: &[Vec<Value>]) -> i64 {
     used.saturating_mul(100) / number_in(cache, "limit-bytes").max(1)
 }
 
+/// Replaces an error that would promise that nothing has changed.
+fn stopped_midway(done: &str, error: &CommandError) -> CommandError {
+    let text = String::from_utf8_lossy(error.as_bytes());
+    let cause = text.split_once(' ').map_or(&*text, |(_, cause)| cause);
+    CommandError::text(format!("UNKNOWN the command was executed only for {done}: {cause}"))
+}
+
 impl Routing<'_> {
     /// Returns false, without a reply, for any other command.
     pub async fn run_in_several_groups(&mut self, request: Request<'_>) -> Result<bool, CommandError> {
@@ -167,11 +174,7 @@ impl Routing<'_> {
             slot = match self.ask(GroupId(slot), request).await {
                 Ok((_, end)) => end,
                 Err(error) if slot > 0 && error != DISCONNECTED && !error.as_bytes().starts_with(b"UNKNOWN ") => {
-                    let text = String::from_utf8_lossy(error.as_bytes());
-                    let cause = text.split_once(' ').map_or(&*text, |(_, cause)| cause);
-                    return Err(CommandError::text(format!(
-                        "UNKNOWN the command was executed only for the slots below {slot}: {cause}"
-                    )));
+                    return Err(stopped_midway(&format!("the slots below {slot}"), &error));
                 }
                 Err(error) => return Err(error),
             };
@@ -372,7 +375,15 @@ impl Routing<'_> {
             }
             Ok(())
         };
-        self.ask_owners(request, keys.start, on_reply).await?;
+        match self.ask_owners(request, keys.start, on_reply).await {
+            Err(error)
+                if has_moved
+                    && [&b"TRYAGAIN "[..], b"CLUSTERDOWN "].iter().any(|it| error.as_bytes().starts_with(it)) =>
+            {
+                return Err(stopped_midway("some of the keys", &error));
+            }
+            asked => asked?,
+        }
         refusal.map_or(Ok(()), Err)?;
         self.session.reply().simple(if has_moved { "OK" } else { "NOKEY" });
         Ok(true)
