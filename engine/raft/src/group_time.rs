@@ -150,7 +150,14 @@ impl ClockSamples {
         let quorum_offset =
             all().find(|one| config.is_quorum(|id| offset_of(id).is_some_and(|other| clocks_agree(*one, other))));
         let closest_to_known = || all().find(|one| known.is_some_and(|known| clocks_agree(*one, known)));
-        let chosen = quorum_offset.or_else(closest_to_known);
+        let has_quorum = config.is_quorum(|id| offset_of(id).is_some());
+        // After a restart of all nodes. Of two clocks it is the earlier one, because a late time deletes keys for good.
+        let median = || {
+            let mut sorted = Vec::from_iter(all());
+            sorted.sort_unstable();
+            sorted[(sorted.len() - 1) / 2]
+        };
+        let chosen = quorum_offset.or_else(closest_to_known).or_else(|| (has_quorum && known.is_none()).then(median));
         // Samples include network delay. Following every one would move the time back and forth.
         let is_significant =
             |chosen: &i64| *chosen == own || known.is_none_or(|known| (chosen - known).abs() > 2 * SAMPLE_DELAY_MS_MAX);
@@ -159,7 +166,7 @@ impl ClockSamples {
         }
         match quorum_offset {
             Some(_) => ClockAgreement::Agree,
-            None if config.is_quorum(|id| offset_of(id).is_some()) => ClockAgreement::Disagree,
+            None if has_quorum => ClockAgreement::Disagree,
             None => ClockAgreement::NoQuorum,
         }
     }
@@ -208,10 +215,13 @@ mod tests {
         assert_eq!(group_time_error(true, &[5]), (0, ClockAgreement::NoQuorum), "the leader's own clock has jumped");
         assert_eq!(group_time_error(true, &[5, 0]), (0, ClockAgreement::Disagree));
         assert_eq!(group_time_error(true, &[5, -7, 9]), (0, ClockAgreement::Disagree));
-        assert_eq!(
-            group_time_error(false, &[5, 0]),
-            (5, ClockAgreement::Disagree),
-            "the correct clock cannot be determined"
-        );
+    }
+
+    #[test]
+    fn without_a_quorum_or_a_known_time_a_fast_clock_is_not_followed() {
+        for skew_hours in [&[5, 0][..], &[0, 5], &[5, 0, -7], &[-7, 5, 0]] {
+            assert_eq!(group_time_error(false, skew_hours), (0, ClockAgreement::Disagree), "{skew_hours:?}");
+        }
+        assert_eq!(group_time_error(false, &[0, -5]), (-5, ClockAgreement::Disagree), "it cannot tell which is right");
     }
 }
