@@ -8,6 +8,9 @@ use corering_resp::{OwnedRequest, Request};
 
 use super::session::Session;
 
+/// The replies of the commands that ran before the atomic part of an EXEC, by position.
+pub type EarlyReplies = BTreeMap<usize, Result<Vec<u8>, CommandError>>;
+
 /// Commands between MULTI and EXEC.
 #[derive(Default)]
 pub struct MultiQueue {
@@ -16,8 +19,7 @@ pub struct MultiQueue {
     bytes: usize,
     /// A command was refused, so EXEC will be refused too.
     pub refused: bool,
-    /// The replies of the commands that ran before the atomic part, by position.
-    pub early_replies: BTreeMap<usize, Result<Vec<u8>, CommandError>>,
+    pub early_replies: EarlyReplies,
 }
 
 impl Session {

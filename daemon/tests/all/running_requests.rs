@@ -149,8 +149,8 @@ fn a_revocation_in_a_transaction_precedes_its_writes() {
         let mut admin = Client::connect(port);
         for revocation in REVOCATIONS {
             let user = begin(&mut admin, port, "BLPOP a 0");
-            let replies = exec(&mut admin, &["SET b 1", revocation, "RPUSH a secret"]);
-            assert!(["OK 1 1", "OK OK 1"].contains(&replies.as_str()), "{revocation}: {replies}");
+            let replies = exec(&mut admin, &[revocation, "SET b 1", "RPUSH a secret"]);
+            assert!(["1 OK 1", "OK OK 1"].contains(&replies.as_str()), "{revocation}: {replies}");
             assert!(!outcome(user).contains("secret") && text(&admin.cmd("LPOP a")) == "secret", "{revocation}");
         }
         let user = begin(&mut admin, port, "BLPOP a 0");
@@ -167,9 +167,38 @@ fn a_revocation_in_a_transaction_precedes_its_writes() {
         exec(&mut admin, &["ACL DELUSER u", "SET b 2"]);
         expect(&mut admin, "ACL USERS => default u\nGET b => 1\nWATCH c => OK");
         assert_eq!(exec(&mut admin, &["ACL DELUSER u", "SET b 2"]), "1 OK");
+        assert_eq!(
+            exec(&mut admin, &["SET b 3", "ACL SETUSER u on", "CLIENT KILL USER u", "ACL DELUSER u"]),
+            "OK OK 0 1"
+        );
+        let user = begin(&mut admin, port, "BLPOP a 0");
+        let rotation = ["RPUSH a secret", "ACL SETUSER u resetpass >new", "ACL DELUSER u", "ACL GETUSER u"];
+        assert_eq!(exec(&mut admin, &rotation), "1 OK 1 Null");
+        assert!(!outcome(user).contains("secret") && text(&admin.cmd("LPOP a")) == "secret");
         let sha = "bc70ae583496ef68242126e5f723b4224435af02";
         let replies = exec(&mut admin, &["SCRIPT LOAD return(7)", &format!("EVALSHA {sha} 1 a")]);
         assert_eq!(replies, format!("{sha} 7"));
+    }
+}
+
+/// An atomic part that fails shows which commands have run before it.
+#[test]
+fn a_grant_in_a_transaction_does_not_overtake_a_write() {
+    let server = Server::standalone(&[]);
+    let mut admin = server.client();
+    for (commands, is_early) in [
+        ("ACL SETUSER u resetkeys ~a|WRITE", true),
+        ("WRITE|ACL SETUSER u resetkeys", true),
+        ("WRITE|ACL SETUSER u resetpass >new|CLIENT KILL USER u", true),
+        ("ACL SETUSER u ~a|WRITE", false),
+        ("WRITE|ACL SETUSER u ~a|ACL SETUSER u -flushall", false),
+        ("WRITE|ACL SETUSER u ~a -flushall|SET b 1", false),
+        ("WRITE|ACL SETUSER default -flushall|ACL DELUSER u", false),
+    ] {
+        admin.ok("ACL SETUSER u reset on nopass ~b +@all");
+        let (before, commands) = (admin.cmd("ACL LIST"), commands.replace("WRITE", "GUARD lock 1 SET a 1"));
+        assert!(exec(&mut admin, &Vec::from_iter(commands.split('|'))).contains("FENCED"), "{commands}");
+        assert_eq!(admin.cmd("ACL LIST") != before, is_early, "{commands}");
     }
 }
 

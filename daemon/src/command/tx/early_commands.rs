@@ -1,9 +1,9 @@
 //! The queued commands without keys that EXEC runs before its atomic part, instead of after it.
 //!
-//! Guards: a user who is locked out in a transaction never sees its writes. A mere grant still
-//! follows the atomic part, so that its user never sees what the transaction has deleted.
+//! Guards: commands on permissions keep their order, and no grant overtakes a write, whose old value
+//! it would expose. Within those limits, a revocation precedes the writes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use corering_exec::attempt::{AttemptResult, ScriptAttempt};
 use corering_exec::errors::{CommandError, CommandResult};
@@ -19,7 +19,7 @@ use crate::command::spec::Flags;
 use crate::command::table::CommandEntry;
 use crate::command::{run, spanning};
 use crate::connection::Session;
-use crate::connection::multi::MultiQueue;
+use crate::connection::multi::{EarlyReplies, MultiQueue};
 
 /// Runs the early commands, and stores their replies in the queue. Returns false, and runs none, if
 /// a watched key has changed.
@@ -30,17 +30,34 @@ pub async fn run(session: &mut Session, queue: &mut MultiQueue, watched: &[Watch
     }
     // The receipt belongs to the atomic part.
     let receipt = session.executor.ctx.receipt.take();
-    let is_changed = has_changed(session, watched).await;
-    let mut replies = BTreeMap::new();
-    let is_due = |at: &usize| matches!(is_changed, Ok(false)) && positions.contains(at);
-    for (at, (entry, request)) in queued_commands(queue).enumerate().filter(|(at, _)| is_due(at)) {
+    let replies = run_all(session, queue, watched, &positions).await;
+    session.executor.ctx.receipt = receipt;
+    Ok(replies?.map(|replies| queue.early_replies = replies).is_some())
+}
+
+async fn run_all(
+    session: &mut Session,
+    queue: &MultiQueue,
+    watched: &[WatchedKey],
+    positions: &BTreeSet<usize>,
+) -> Result<Option<EarlyReplies>, CommandError> {
+    if has_changed(session, watched).await? {
+        return Ok(None);
+    }
+    let mut replies = EarlyReplies::new();
+    for (at, (entry, request)) in queued_commands(queue).enumerate().filter(|(at, _)| positions.contains(at)) {
         session.executor.capture();
         let outcome = run_one(session, entry, request).await;
         let reply = session.executor.take_captured();
-        replies.insert(at, outcome.map(|()| reply));
+        match outcome {
+            // The writes must not commit without a valid revocation that a full disk or a lost quorum has stopped.
+            Err(error) if ![&b"ERR"[..], b"NOPERM"].iter().any(|code| error.as_bytes().starts_with(code)) => {
+                return Err(error);
+            }
+            outcome => replies.insert(at, outcome.map(|()| reply)),
+        };
     }
-    (session.executor.ctx.receipt, queue.early_replies) = (receipt, replies);
-    Ok(!is_changed?)
+    Ok(Some(replies))
 }
 
 async fn run_one(session: &mut Session, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
@@ -57,59 +74,67 @@ async fn has_changed(session: &mut Session, watched: &[WatchedKey]) -> Result<bo
     Ok(spanning::commit(session, &mut scheduler, watched, nothing, |(), _| Vec::new()).await?.is_none())
 }
 
-/// The revocations in a transaction that writes, the earlier commands on their users, and the commands
-/// on the script cache that precede the first script. A barrier may skip all that follows it.
+/// The commands on the script cache that precede the first script, and either all commands on
+/// permissions or none, so that those keep their order. A barrier may skip all that follows it.
 fn positions(session: &Session, queue: &MultiQueue) -> BTreeSet<usize> {
     let all = Vec::from_iter(queued_commands(queue));
-    let writes = |entry: &CommandEntry| entry.command.flags.has(Flags::WRITE) || runs_script(entry);
-    let Some(last_write) = all.iter().rposition(|(entry, _)| writes(entry)) else { return BTreeSet::new() };
+    let writes =
+        |(entry, _): &(&CommandEntry, Request<'_>)| entry.command.flags.has(Flags::WRITE) || runs_script(entry);
+    let Some(first_write) = all.iter().position(writes) else { return BTreeSet::new() };
+    let barrier = all.iter().position(|(entry, request)| is_barrier(entry, *request)).unwrap_or(all.len());
     let first_script = all.iter().position(|(entry, _)| runs_script(entry)).unwrap_or(0);
-    let end = all.iter().position(|(entry, request)| is_barrier(entry, *request)).unwrap_or(all.len());
-    let (mut early, mut users, mut has_load) = (BTreeSet::new(), BTreeSet::new(), false);
-    for (at, &(entry, request)) in all[..end].iter().enumerate().rev() {
-        let name = entry.full_name.as_str();
-        let named = || users_of(name, request);
-        if revokes(session, name, request, at < last_write)
-            || named().any(|user| users.contains(user))
-            || has_load && name.starts_with("acl|")
-            || at < first_script && name.starts_with("script|")
-        {
-            early.insert(at);
-            users.extend(named());
-            has_load |= name == "acl|load";
-        }
+    let mut early =
+        BTreeSet::from_iter((0..first_script.min(barrier)).filter(|at| all[*at].0.full_name.starts_with("script|")));
+    let effects =
+        all.iter().enumerate().filter_map(|(at, (entry, request))| Some((at, effect_of(session, entry, *request)?)));
+    let effects = Vec::from_iter(effects);
+    let Some((revocation, _)) = effects.iter().find(|(_, effect)| effect.revokes) else { return early };
+    if effects.iter().all(|(at, effect)| *at < barrier && (*at < first_write || !effect.must_follow_writes)) {
+        early.extend(effects.iter().map(|(at, _)| at));
+    } else if all[*revocation..].iter().any(writes) {
+        tracing::warn!(
+            "a revocation in MULTI takes effect only after the writes that follow it; queue all ACL commands first"
+        );
     }
     early
 }
 
-fn users_of<'a>(command: &str, request: Request<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-    let end = match command {
-        "acl|deluser" => request.len(),
-        "acl|setuser" | "acl|getuser" | "acl|dryrun" => 3,
-        _ => 0,
-    };
-    (2..end).map(move |at| request.arg(at))
+/// What a command on permissions may do.
+#[derive(Default)]
+struct Effect {
+    /// It takes access away from other connections.
+    revokes: bool,
+    /// It grants access, or changes that of the transaction's own user.
+    must_follow_writes: bool,
 }
 
-/// Whether a command may take access away from another user. One that may also give access counts
-/// only if it precedes a write.
-fn revokes(session: &Session, command: &str, request: Request<'_>, precedes_write: bool) -> bool {
-    let is_other = |name| name != session.login().user().name() && session.accounts().users().get(name).is_some();
-    let takes_away = |rule: &[u8]| {
-        let starts = ["-", "<", "!", "off", "reset", "nocommands", "clearselectors"];
-        starts.iter().any(|start| rule.get(..start.len()).is_some_and(|it| it.eq_ignore_ascii_case(start.as_bytes())))
+/// `None` if the command does not concern permissions.
+fn effect_of(session: &Session, entry: &CommandEntry, request: Request<'_>) -> Option<Effect> {
+    let starts_with = |word: &[u8], starts: &[&str]| {
+        starts.iter().any(|start| word.get(..start.len()).is_some_and(|it| it.eq_ignore_ascii_case(start.as_bytes())))
     };
-    let rules = || request.iter().skip(3);
-    match command {
-        "acl|deluser" => users_of(command, request).any(is_other),
+    let is_own = |name| name == session.login().user().name();
+    Some(match entry.full_name.as_str() {
         "acl|setuser" => {
-            is_other(request.arg(2)) && rules().any(takes_away) && (precedes_write || rules().all(takes_away))
+            let removes =
+                |rule: &[u8]| starts_with(rule, &["-", "<", "!", "off", "reset", "nocommands", "clearselectors"]);
+            let is_password = |rule: &[u8]| starts_with(rule, &[">", "#", "<", "!", "resetpass"]);
+            let (rules, is_own) = (|| request.iter().skip(3), is_own(request.arg(2)));
+            Effect {
+                revokes: session.accounts().users().get(request.arg(2)).is_some() && rules().any(removes),
+                must_follow_writes: rules().any(|rule| !is_password(rule) && (is_own || !removes(rule))),
+            }
         }
-        "acl|load" => precedes_write,
-        "client|kill" => true,
+        "acl|deluser" => Effect { revokes: true, must_follow_writes: request.iter().skip(2).any(is_own) },
+        "acl|load" => Effect { revokes: true, must_follow_writes: true },
+        "client|kill" => Effect { revokes: true, must_follow_writes: false },
         "config|set" => {
-            precedes_write && request.iter().skip(2).step_by(2).any(|it| it.eq_ignore_ascii_case(b"requirepass"))
+            let names = || (2..request.len()).step_by(2);
+            names().find(|at| starts_with(request.arg(*at), &["requirepass", "acl"]))?;
+            let password =
+                names().rfind(|at| starts_with(request.arg(*at), &["requirepass"])).and_then(|at| request.get(at + 1));
+            Effect { revokes: password.is_some(), must_follow_writes: password.is_some_and(<[u8]>::is_empty) }
         }
-        _ => false,
-    }
+        name => name.starts_with("acl|").then(Effect::default)?,
+    })
 }
