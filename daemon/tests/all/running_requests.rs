@@ -200,6 +200,10 @@ fn a_grant_in_a_transaction_does_not_overtake_a_write() {
         assert!(exec(&mut admin, &Vec::from_iter(commands.split('|'))).contains("FENCED"), "{commands}");
         assert_eq!(admin.cmd("ACL LIST") != before, is_early, "{commands}");
     }
+    // A watched key may change until the commit.
+    admin.ok("WATCH b");
+    assert!(exec(&mut admin, &["ACL DELUSER u", "GUARD lock 1 SET a 1"]).contains("FENCED"));
+    expect(&mut admin, "ACL USERS => default u");
 }
 
 #[test]

@@ -5,45 +5,33 @@
 
 use std::collections::BTreeSet;
 
-use corering_exec::attempt::{AttemptResult, ScriptAttempt};
 use corering_exec::errors::{CommandError, CommandResult};
-use corering_exec::watched::WatchedKey;
 use corering_resp::Request;
 
 use super::multi::queued_commands;
 use crate::command::admit::{Origin, admit};
+use crate::command::run;
 use crate::command::script::runs_script;
-use crate::command::script_scheduler::ScriptScheduler;
 use crate::command::services::is_barrier;
 use crate::command::spec::Flags;
 use crate::command::table::CommandEntry;
-use crate::command::{run, spanning};
 use crate::connection::Session;
 use crate::connection::multi::{EarlyReplies, MultiQueue};
 
-/// Runs the early commands, and stores their replies in the queue. Returns false, and runs none, if
-/// a watched key has changed.
-pub async fn run(session: &mut Session, queue: &mut MultiQueue, watched: &[WatchedKey]) -> Result<bool, CommandError> {
-    let positions = positions(session, queue);
-    if positions.is_empty() {
-        return Ok(true);
-    }
+/// Runs the early commands, and stores their replies in the queue.
+pub async fn run(session: &mut Session, queue: &mut MultiQueue, is_watching: bool) -> CommandResult {
     // The receipt belongs to the atomic part.
     let receipt = session.executor.ctx.receipt.take();
-    let replies = run_all(session, queue, watched, &positions).await;
+    let replies = run_all(session, queue, positions(session, queue, is_watching)).await;
     session.executor.ctx.receipt = receipt;
-    Ok(replies?.map(|replies| queue.early_replies = replies).is_some())
+    replies.map(|replies| queue.early_replies = replies)
 }
 
 async fn run_all(
     session: &mut Session,
     queue: &MultiQueue,
-    watched: &[WatchedKey],
-    positions: &BTreeSet<usize>,
-) -> Result<Option<EarlyReplies>, CommandError> {
-    if has_changed(session, watched).await? {
-        return Ok(None);
-    }
+    positions: BTreeSet<usize>,
+) -> Result<EarlyReplies, CommandError> {
     let mut replies = EarlyReplies::new();
     for (at, (entry, request)) in queued_commands(queue).enumerate().filter(|(at, _)| positions.contains(at)) {
         session.executor.capture();
@@ -57,7 +45,7 @@ async fn run_all(
             outcome => replies.insert(at, outcome.map(|()| reply)),
         };
     }
-    Ok(Some(replies))
+    Ok(replies)
 }
 
 async fn run_one(session: &mut Session, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
@@ -65,35 +53,28 @@ async fn run_one(session: &mut Session, entry: &CommandEntry, request: Request<'
     run::run_on_connection(session, entry, request).await
 }
 
-async fn has_changed(session: &mut Session, watched: &[WatchedKey]) -> Result<bool, CommandError> {
-    if watched.is_empty() || session.client().slots().is_none() {
-        return session.ctx().any_changed(watched).await;
-    }
-    let nothing = async |_: &mut Session, _: &mut ScriptAttempt, _: &mut ScriptScheduler| AttemptResult::Done(());
-    let mut scheduler = ScriptScheduler::start(session);
-    Ok(spanning::commit(session, &mut scheduler, watched, nothing, |(), _| Vec::new()).await?.is_none())
-}
-
 /// The commands on the script cache that precede the first script, and either all commands on
-/// permissions or none, so that those keep their order. A barrier may skip all that follows it.
-fn positions(session: &Session, queue: &MultiQueue) -> BTreeSet<usize> {
+/// permissions or none, so that those keep their order. A barrier may skip all that follows it, and a
+/// watched key everything.
+fn positions(session: &Session, queue: &MultiQueue, is_watching: bool) -> BTreeSet<usize> {
     let all = Vec::from_iter(queued_commands(queue));
     let writes =
         |(entry, _): &(&CommandEntry, Request<'_>)| entry.command.flags.has(Flags::WRITE) || runs_script(entry);
     let Some(first_write) = all.iter().position(writes) else { return BTreeSet::new() };
     let barrier = all.iter().position(|(entry, request)| is_barrier(entry, *request)).unwrap_or(all.len());
+    let certain = if is_watching { 0 } else { barrier };
     let first_script = all.iter().position(|(entry, _)| runs_script(entry)).unwrap_or(0);
     let mut early =
-        BTreeSet::from_iter((0..first_script.min(barrier)).filter(|at| all[*at].0.full_name.starts_with("script|")));
+        BTreeSet::from_iter((0..first_script.min(certain)).filter(|at| all[*at].0.full_name.starts_with("script|")));
     let effects =
         all.iter().enumerate().filter_map(|(at, (entry, request))| Some((at, effect_of(session, entry, *request)?)));
     let effects = Vec::from_iter(effects);
     let Some((revocation, _)) = effects.iter().find(|(_, effect)| effect.revokes) else { return early };
-    if effects.iter().all(|(at, effect)| *at < barrier && (*at < first_write || !effect.must_follow_writes)) {
+    if effects.iter().all(|(at, effect)| *at < certain && (*at < first_write || !effect.must_follow_writes)) {
         early.extend(effects.iter().map(|(at, _)| at));
     } else if all[*revocation..].iter().any(writes) {
         tracing::warn!(
-            "a revocation in MULTI takes effect only after the writes that follow it; queue all ACL commands first"
+            "a revocation in MULTI takes effect only after the writes that follow it; send it before the transaction"
         );
     }
     early

@@ -173,10 +173,8 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
         for (entry, request) in queued_commands(&queue) {
             guards_of(entry, request).map_err(|error| exec_abort(&error))?;
         }
-        if queued_commands(&queue).any(|(entry, _)| !is_in_atomic_op(entry))
-            && !Box::pin(early_commands::run(session, &mut queue, &watched)).await?
-        {
-            return reply_exec(session, &queue, session.keyspace(), None).await;
+        if queued_commands(&queue).any(|(entry, _)| !is_in_atomic_op(entry)) {
+            Box::pin(early_commands::run(session, &mut queue, !watched.is_empty())).await?;
         }
         let has_scripts = queued_commands(&queue).any(|(entry, _)| script::runs_script(entry));
         if let Some(slots) = session.client().slots()
