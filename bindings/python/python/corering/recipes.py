@@ -279,16 +279,25 @@ class DoubleBarrier:
         """
         if self._mirror is None:
             raise ValueError("leave() requires a successful enter()")
-        end = None if timeout is None else time.monotonic() + timeout
+        end = math.inf if timeout is None else time.monotonic() + timeout
         if not self._has_left:
             with contextlib.suppress(NoSessionError):
                 self._mark(self._LEFT)
             self._has_left = True
-        while any(self._mirror.entries.get(self._prefix + name, self._LEFT)[:1] != self._LEFT for name in self._round):
-            if not self._mirror.next(None if end is None else max(end - time.monotonic(), 0)):
+        while not self._have_all_left(self._mirror):
+            left = max(end - time.monotonic(), 0)
+            if not self._mirror.next(min(left, self._RECHECK)) and left <= self._RECHECK:
                 return False
         self._withdraw()
         return True
+
+    def _have_all_left(self, mirror: Mirror) -> bool:
+        keys = [self._prefix + name for name in self._round]
+        if any(mirror.entries.get(key, self._LEFT)[:1] != self._LEFT for key in keys):
+            return False
+        # With several groups, the mirror can learn of the round before it learns of a participant's key.
+        missing = (self._db.get(key) for key in keys if key not in mirror.entries)
+        return all(mark is None or mark[:1] == self._LEFT for mark in missing)
 
     def _mark(self, mark: bytes) -> None:
         self._db.put(self._prefix + self._name, mark + b" ".join(self._round), session=self._session)
