@@ -91,6 +91,11 @@ impl Now {
         Now { unix_ms: self.unix_ms.saturating_sub(ms), set_backs: self.set_backs.iter().map(earlier).collect() }
     }
 
+    /// The latest time that the clock has shown. Older values may have expired by it.
+    pub fn latest_ms(&self) -> u64 {
+        self.set_backs.iter().fold(self.unix_ms, |latest, back| latest.max(back.latest_ms))
+    }
+
     /// Returns whether a value with this expiry, written by commit `written`, has expired.
     #[inline]
     pub fn is_past(&self, expiry: Expiry, written: CommitTs) -> bool {

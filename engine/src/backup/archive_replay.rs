@@ -74,8 +74,27 @@ impl ArchiveReplay {
         // Damage does no harm if a later file has the same commits.
         let mut damage: Vec<(PathBuf, DamagedFrame)> = Vec::new();
         let (mut later, mut gap) = (None, None);
-        for (path, after) in files {
-            let file = scan_archive_file(fs, db_id, path, after, until_ms.unwrap_or(u64::MAX))?;
+        let scan = |(path, after): &(PathBuf, CommitTs), until_ms: Option<u64>| {
+            scan_archive_file(fs, db_id, path.clone(), *after, until_ms.unwrap_or(u64::MAX))
+        };
+        // The files before this one are replayed whole, because their clock was ahead.
+        let mut corrected_at = 0;
+        for (nth, listed @ (_, after)) in files.iter().enumerate() {
+            let (mut file, after) = (scan(listed, until_ms)?, *after);
+            let reached_ms = file.last.as_ref().map_or(replay.wall_ms, |last| last.wall_ms);
+            let is_skipped = until_ms.is_some_and(|until_ms| until_ms >= reached_ms + 2 * SEAL_INTERVAL_MS);
+            if file.later.is_some() && is_skipped && nth >= corrected_at {
+                for (other, listed) in files.iter().enumerate().skip(nth + 1) {
+                    if scan(listed, until_ms)?.last.is_some() {
+                        corrected_at = other;
+                        break;
+                    }
+                }
+            }
+            if nth < corrected_at {
+                file = scan(listed, None)?;
+                file.last.iter_mut().for_each(|last| last.wall_ms = reached_ms);
+            }
             later = file.later;
             if after > replay.at && (file.last.is_some() || later.is_some()) {
                 gap = Some((file.path, after));
@@ -91,7 +110,7 @@ impl ArchiveReplay {
                 Some(last) if last.upto == replay.at => replay.wall_ms = replay.wall_ms.max(last.wall_ms),
                 Some(_) | None => {}
             }
-            // Later files are of no use, even if the clock was set back.
+            // Of two moments at which the clock showed the time, the first counts.
             if later.is_some() {
                 break;
             }

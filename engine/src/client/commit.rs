@@ -361,6 +361,8 @@ impl Client {
         let mut shards = writes.keys().map(|(_, key)| self.shard_of(key)).chain(updated);
         let tag = shards.find_map(|shard| tag_of(&self.shared.ring, shard)).unwrap_or(0);
         let until = self.shared.clock.wall_ms().saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+        // The clock may have been set back since the transaction began.
+        let until = until.max(id.until_ms());
         let outcome = TxWrite::Put { value: Vec::new(), kind: Kind::BYTES, expiry: Expiry::at_ms(until), owner: None };
         writes.insert((COMMIT_OUTCOMES, outcome_key(tag, id.0).to_vec()), outcome);
     }
@@ -378,7 +380,7 @@ impl Client {
                     return Ok(Fate::Committed(outcome.version));
                 }
             }
-            match client.shared.clock.wall_ms().checked_sub(id.until_ms()) {
+            match client.shared.clock.now().latest_ms().checked_sub(id.until_ms()) {
                 Some(past_ms) => Err(Error::Tx(TxError::Forgotten { past_ms })),
                 None => Ok(Fate::NotCommitted),
             }

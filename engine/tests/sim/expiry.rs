@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use corering_engine::runtime::Executor;
-use corering_engine::{Engine, Expiry, Keyspace, Options, ScanRange, WriteOptions};
+use corering_engine::{Engine, Error, Expiry, Fate, Keyspace, Options, ScanRange, TxError, WriteOptions};
 use corering_simulator::{CrashKind, Sim};
 
 const KS: Keyspace = Keyspace::DEFAULT;
@@ -49,6 +49,35 @@ impl World {
             assert_eq!(in_op.await.unwrap(), exists, "{key} in an atomic operation");
         }
         found.into_iter().map(|key| String::from_utf8(key).unwrap()).collect()
+    }
+}
+
+#[test]
+fn no_step_of_the_clock_makes_a_committed_transaction_uncommitted() {
+    for (before_commit, after_commit) in [(0, 2), (-2, 0), (2, 0), (0, 100)] {
+        let sim = Rc::new(Sim::new(0));
+        let result = sim.block_on(async {
+            let world = World::open(&sim).await;
+            let client = world.engine.client();
+            let mut tx = client.begin(Default::default()).unwrap();
+            let id = tx.id();
+            tx.put(KS, b"key", b"value").unwrap();
+            sim.jump_wall_ms(before_commit * HOUR_MS);
+            tx.commit().await.unwrap();
+            sim.jump_wall_ms(after_commit * HOUR_MS);
+            world.keys().await;
+            sim.jump_wall_ms(-(before_commit + after_commit) * HOUR_MS);
+            let is_forgotten = |fate| matches!(fate, Err(Error::Tx(TxError::Forgotten { .. })));
+            let fate = client.fate(id).await;
+            assert!(if after_commit > 0 { is_forgotten(fate) } else { matches!(fate, Ok(Fate::Committed(_))) });
+            let unused = client.begin(Default::default()).unwrap().id();
+            let fate = client.fate(unused).await;
+            assert!(if after_commit > 24 { is_forgotten(fate) } else { matches!(fate, Ok(Fate::NotCommitted)) });
+            drop(tx);
+            world.engine.close_async().await.unwrap();
+        });
+        result.unwrap();
+        sim.power_off();
     }
 }
 

@@ -121,6 +121,30 @@ fn a_restore_reaches_any_second() {
 }
 
 #[test]
+fn a_restore_passes_runs_whose_clock_was_ahead() {
+    let sim = Sim::new(0);
+    let result = sim.block_on(async {
+        let (host, mut written) = (sim.host(), Vec::new());
+        for (first, jump_ms) in (1..).step_by(30).zip([0, 3_600_000, 0, -3_600_000]) {
+            sim.jump_wall_ms(jump_ms);
+            let engine = Engine::open_on(Arc::clone(&host), options(2)).await.unwrap();
+            if first == 1 {
+                engine.backup_async("image").await.unwrap();
+            }
+            written.push(write(&host, &engine, &sim, first..first + 30).await);
+            engine.close_async().await.unwrap();
+        }
+        for (run, written) in (0..).zip(written) {
+            let (number, until_ms, _) = written[20];
+            let newest = newest_at(&sim, Some(until_ms), run).await;
+            assert!((number - 12..=number).contains(&newest), "run {run}: {newest}, not {number}");
+        }
+    });
+    result.unwrap();
+    sim.power_off();
+}
+
+#[test]
 fn corruption_of_any_archive_byte_is_reported_or_harmless() {
     let sim = Sim::new(1);
     let result = sim.block_on(async {

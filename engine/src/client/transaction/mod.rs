@@ -100,6 +100,9 @@ impl Default for TransactionOptions {
 pub struct TransactionId(pub u128);
 
 const RANDOM_BITS: u32 = 80;
+/// After a set-back of the clock by up to this, outcomes are kept that much longer. After a larger one, a
+/// missing outcome proves nothing.
+const SET_BACK_MS_MAX: u64 = 24 * 3_600_000;
 
 impl TransactionId {
     #[doc(hidden)]
@@ -193,7 +196,9 @@ impl Client {
             return Err(Error::invalid("a transaction's timeout must be at least 1 ms"));
         }
         let remember_ms = options.remember.as_millis().try_into().unwrap_or(u64::MAX);
-        let id = TransactionId::new(self.shared.clock.wall_ms().saturating_add(remember_ms), &self.shared.random);
+        let now = self.shared.clock.now();
+        let from_ms = Some(now.latest_ms()).filter(|latest| latest - now.unix_ms <= SET_BACK_MS_MAX);
+        let id = TransactionId::new(from_ms.unwrap_or(now.unix_ms).saturating_add(remember_ms), &self.shared.random);
         let begun_ms = self.now_ms();
         let deadline_ms = begun_ms.saturating_add(options.timeout.as_millis().try_into().unwrap_or(u64::MAX));
         let status = self.shared.transactions.begin(options.again, begun_ms, deadline_ms)?;
