@@ -42,6 +42,7 @@ impl Accounts {
         let _guard = self.change_lock.lock();
         let mut users = Users::clone(&self.users.load());
         let result = change(&mut users)?;
+        users.apply_restrictions();
         self.users.store(Arc::new(users));
         self.version.fetch_add(1, Ordering::Release);
         Ok(result)

@@ -21,6 +21,7 @@ mod password_hash;
 mod patterns;
 pub mod redact;
 mod restore;
+mod restrictions;
 mod selector;
 mod user;
 mod users;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::{DefaultChannels, PasswordHash, User, Users};
+use super::{DefaultChannels, PasswordHash, Users};
 
 impl Users {
-    /// Replaces all users with these names and [descriptions](User::describe), which must include
+    /// Replaces all users with these names and [descriptions](super::User::describe), which must include
     /// `default`. Existing users keep their identity. A user with unreadable rules is disabled, and
     /// the errors are returned.
     pub fn restore<'a>(
@@ -37,15 +37,10 @@ impl Users {
     /// `before`. Its connections are then closed like those of a deleted user.
     pub fn end_logins_by_revoked_credentials(&mut self, before: &Users) {
         for user in self.users.values_mut() {
-            if before.get(user.name()).is_some_and(|old| !accepts_all_logins_of(user, old)) {
+            if before.get(user.name()).is_some_and(|old| !user.accepts_logins_of(old)) {
                 self.last_serial += 1;
                 Arc::make_mut(user).serial = self.last_serial;
             }
         }
     }
-}
-
-fn accepts_all_logins_of(user: &User, old: &User) -> bool {
-    let has_all_passwords = !old.needs_no_password() && old.passwords.iter().all(|hash| user.has_password(hash));
-    !old.is_enabled() || user.is_enabled() && (user.needs_no_password() || has_all_passwords)
 }

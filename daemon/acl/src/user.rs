@@ -1,5 +1,7 @@
 //! An ACL user: its passwords and selectors.
 
+use std::sync::Arc;
+
 use super::selector::Selector;
 use super::{AclRequest, Catalog, DefaultChannels, PasswordHash, PermissionError, RuleError};
 
@@ -19,9 +21,11 @@ pub struct User {
     /// Any password is accepted.
     nopass: bool,
     sanitize: Sanitize,
-    pub(super) passwords: Vec<PasswordHash>,
+    passwords: Vec<PasswordHash>,
     root: Selector,
     extra_selectors: Vec<Selector>,
+    /// Rules that transactions are about to give it. They must allow a login or a request too.
+    pending: Vec<Arc<User>>,
     /// The user has all permissions, so no lookup is needed.
     unrestricted: bool,
 }
@@ -38,6 +42,7 @@ impl User {
             passwords: Vec::new(),
             root: Selector::new(channels),
             extra_selectors: Vec::new(),
+            pending: Vec::new(),
             unrestricted: false,
         }
     }
@@ -50,9 +55,39 @@ impl User {
         self.enabled
     }
 
+    /// Its own rules, and the pending ones.
+    fn all_rules(&self) -> impl Iterator<Item = &User> {
+        std::iter::once(self).chain(self.pending.iter().map(Arc::as_ref))
+    }
+
+    pub(super) fn has_pending_rules(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    pub(super) fn set_pending_rules(&mut self, pending: Vec<Arc<User>>) {
+        self.pending = pending;
+        self.update_unrestricted();
+    }
+
+    fn update_unrestricted(&mut self) {
+        let unrestricted = self.all_rules().all(|rules| rules.selectors().any(Selector::allows_all));
+        self.unrestricted = unrestricted;
+    }
+
+    /// Whether a client whose certificate names this user may log in.
+    pub fn accepts_certificate(&self) -> bool {
+        self.all_rules().all(User::is_enabled)
+    }
+
     /// Whether any client may authenticate as this user.
     pub fn allows_anonymous(&self) -> bool {
-        self.enabled && self.nopass
+        self.all_rules().all(|rules| rules.enabled && rules.nopass)
+    }
+
+    /// Whether its own rules accept every login that those of `old` did.
+    pub(super) fn accepts_logins_of(&self, old: &User) -> bool {
+        let has_all_passwords = !old.nopass && old.passwords.iter().all(|hash| self.has_password(hash));
+        !old.enabled || self.enabled && (self.nopass || has_all_passwords)
     }
 
     pub fn needs_no_password(&self) -> bool {
@@ -66,7 +101,11 @@ impl User {
 
     /// Whether both users have the same permissions.
     pub fn has_same_permissions(&self, other: &User) -> bool {
-        self.root == other.root && self.extra_selectors == other.extra_selectors
+        let are_equal = |(one, other): (&User, &User)| one.selectors().eq(other.selectors());
+        // Pending rules that allow everything make no difference.
+        let limits = |rules: &&Arc<User>| !rules.unrestricted;
+        let [ours, theirs] = [self, other].map(|user| user.pending.iter().filter(limits).map(Arc::as_ref));
+        are_equal((self, other)) && ours.clone().count() == theirs.clone().count() && ours.zip(theirs).all(are_equal)
     }
 
     pub fn is_unrestricted(&self) -> bool {
@@ -77,8 +116,8 @@ impl User {
     pub fn accepts_password(&self, password: &[u8]) -> bool {
         let given = PasswordHash::of(password);
         // Compare all hashes, so that timing does not reveal which one matched.
-        let known = self.passwords.iter().fold(false, |found, known| found | known.constant_time_eq(&given));
-        self.enabled && (self.nopass || known)
+        let has = |rules: &User| rules.passwords.iter().fold(false, |found, it| found | it.constant_time_eq(&given));
+        self.all_rules().all(|rules| (has(rules) | rules.nopass) && rules.enabled)
     }
 
     /// Checks a request against the user's permissions. If all selectors deny it, returns the error
@@ -87,6 +126,10 @@ impl User {
         if self.unrestricted {
             return Ok(());
         }
+        self.all_rules().try_for_each(|rules| rules.check_selectors(catalog, request))
+    }
+
+    fn check_selectors(&self, catalog: &Catalog, request: &impl AclRequest) -> Result<(), PermissionError> {
         let mut denied = match self.root.check_permission(catalog, request) {
             Ok(()) => return Ok(()),
             Err(denied) => denied,
@@ -103,7 +146,10 @@ impl User {
     /// Whether the user is certain to keep access, with these commands, to all keys that `before`
     /// could use.
     pub fn retains(&self, before: &User, commands: &[u32]) -> bool {
-        before.selectors().all(|old| self.selectors().any(|new| new.retains(old, commands)))
+        let covers = |new: &User, old: &User| {
+            old.selectors().all(|old| new.selectors().any(|new| new.allows_all() || new.retains(old, commands)))
+        };
+        self.all_rules().all(|new| before.all_rules().any(|old| covers(new, old)))
     }
 
     pub fn has_password(&self, hash: &PasswordHash) -> bool {
@@ -112,13 +158,12 @@ impl User {
 
     /// Whether the user has this key access, regardless of the command.
     pub fn may_access_keys(&self, required: &super::KeyRequirement<'_>) -> bool {
-        self.selectors().any(|selector| selector.keys().allows(required))
+        self.all_rules().all(|rules| rules.selectors().any(|selector| selector.keys().allows(required)))
     }
 
     pub(super) fn apply(&mut self, catalog: &Catalog, channels: DefaultChannels, rule: &[u8]) -> Result<(), RuleError> {
         let applied = self.apply_one(catalog, channels, rule);
-        let unrestricted = self.selectors().any(Selector::allows_all);
-        self.unrestricted = unrestricted;
+        self.update_unrestricted();
         applied
     }
 

@@ -15,11 +15,15 @@ pub fn is_valid_user_name(name: &[u8]) -> bool {
     !has_whitespace(name)
 }
 
+type ByName = BTreeMap<Vec<u8>, Arc<User>>;
+
 /// Copy-on-write: each change modifies a clone, which then replaces the original.
 #[derive(Clone, Debug)]
 pub struct Users {
     catalog: Arc<Catalog>,
-    pub(super) users: BTreeMap<Vec<u8>, Arc<User>>,
+    pub(super) users: ByName,
+    /// The pending rules of each [restriction](Users::restriction), by its id.
+    pub(super) restrictions: BTreeMap<Vec<u8>, Arc<ByName>>,
     /// Number of users created so far, which is the highest serial.
     pub(super) last_serial: u64,
     /// The password of `default`, unless rules override it.
@@ -40,6 +44,7 @@ impl Users {
         let mut users = Users {
             catalog,
             users: BTreeMap::new(),
+            restrictions: BTreeMap::new(),
             last_serial: 0,
             default_password: None,
             default_channels: DefaultChannels::None,

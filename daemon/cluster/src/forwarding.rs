@@ -51,11 +51,6 @@ impl Node {
         self.root_group.feature_level() >= FeatureLevel::EVERY_NODE_SERVES && self.catalog.version() > 0
     }
 
-    /// Whether every member knows the frames that keep a `REDIRECT` target at another node informed.
-    pub fn announces_redirect_targets(&self) -> bool {
-        self.root_group.feature_level() >= FeatureLevel::VALUE_TABLES
-    }
-
     /// Whether a leader is known, and some member may run a release that cannot forward commands.
     pub fn is_upgrading(&self) -> bool {
         self.followed_term().is_some() && self.root_group.feature_level() < FeatureLevel::EVERY_NODE_SERVES

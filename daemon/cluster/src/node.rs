@@ -431,6 +431,10 @@ impl Node {
 }
 
 impl Cluster for Node {
+    fn is_upgraded(&self) -> bool {
+        self.root_group.feature_level() >= corering_engine::raft::FeatureLevel::VALUE_TABLES
+    }
+
     fn catalog(&self) -> &Arc<Catalog> {
         &self.catalog
     }

@@ -126,6 +126,8 @@ pub trait Cluster: Send + Sync {
     fn catalog(&self) -> &Arc<Catalog>;
     /// Blocks until every group runs by this node's catalog, or by a later one.
     fn await_catalog_in_groups(&self) -> Result<(), corering_exec::errors::CommandError>;
+    /// Whether every member knows restrictions of users, and the frames for `REDIRECT` targets and gaps.
+    fn is_upgraded(&self) -> bool;
     fn groups(&self) -> &Arc<Groups>;
     fn report(&self) -> ClusterReport;
     /// The addresses at which the nodes serve clients, in the order of their numbers. Cheaper than a report.

@@ -305,9 +305,18 @@ fn declared(session: &Session, entry: &CommandEntry, request: Request<'_>) -> Re
 
 /// Caches the script of an EVAL that another node will run.
 pub fn remember(session: &Session, request: Request<'_>) {
-    if session.scripts().get(&Sha::of(request.arg(1))).is_none() {
-        // The other node reports any error.
-        let _ = PreparedScript::from_source(session, request, false);
+    if parse_key_count(request).is_ok() {
+        remember_source(session, request.arg(1));
+    }
+}
+
+/// Caches a script as EVAL would, unless it has an error.
+pub fn remember_source(session: &Session, source: &[u8]) {
+    let sha = Sha::of(source);
+    if session.scripts().get(&sha).is_none()
+        && parse_shebang(source).is_ok_and(|(body, ..)| compile(session, &sha, body).is_ok())
+    {
+        session.scripts().cache_evaluated(&sha, source);
     }
 }
 

@@ -1,15 +1,10 @@
 //! A client's MULTI state: the commands queued for EXEC, and the watched keys.
 
-use std::collections::BTreeMap;
-
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::watched::{Summarize, WatchedKey};
 use corering_resp::{OwnedRequest, Request};
 
 use super::session::Session;
-
-/// The replies of the commands that ran before the atomic part of an EXEC, by position.
-pub type EarlyReplies = BTreeMap<usize, Result<Vec<u8>, CommandError>>;
 
 /// Commands between MULTI and EXEC.
 #[derive(Default)]
@@ -19,7 +14,6 @@ pub struct MultiQueue {
     bytes: usize,
     /// A command was refused, so EXEC will be refused too.
     pub refused: bool,
-    pub early_replies: EarlyReplies,
 }
 
 impl Session {

@@ -59,21 +59,28 @@ impl Pauses {
         state.waiting.clear();
     }
 
+    /// The milliseconds for which a command must wait, if it must.
+    fn time_left(&self, state: &mut PauseState, writes: bool, now_ms: u64) -> Option<u64> {
+        let until_ms = state.until_ms?;
+        if until_ms <= now_ms {
+            self.end_locked(state);
+            return None;
+        }
+        (writes || state.mode == PauseMode::All).then_some(until_ms - now_ms)
+    }
+
+    pub fn applies(&self, writes: bool, now_ms: u64) -> bool {
+        self.time_left(&mut self.state.lock(), writes, now_ms).is_some()
+    }
+
     /// If the command must wait, returns a receiver that completes when the pause is ended, and the
     /// milliseconds until it expires.
     pub fn wait(&self, writes: bool, now_ms: u64) -> Option<(oneshot::Receiver<()>, u64)> {
         let mut state = self.state.lock();
-        let until_ms = state.until_ms?;
-        if until_ms <= now_ms {
-            self.end_locked(&mut state);
-            return None;
-        }
-        if state.mode == PauseMode::Writes && !writes {
-            return None;
-        }
+        let left_ms = self.time_left(&mut state, writes, now_ms)?;
         let (sender, ended) = oneshot::channel();
         state.waiting.push(sender);
-        Some((ended, until_ms - now_ms))
+        Some((ended, left_ms))
     }
 }
 
@@ -82,7 +89,7 @@ impl Session {
     #[inline]
     pub fn pauses_writes(&self) -> bool {
         let pauses = &self.shared().pauses;
-        pauses.is_active() && self.replayed.is_none() && pauses.wait(true, self.monotonic_ms()).is_some()
+        pauses.is_active() && self.replayed.is_none() && pauses.applies(true, self.monotonic_ms())
     }
 }
 

@@ -97,6 +97,8 @@ pub struct Session {
     pub(super) bound: Vec<(SessionId, Duration)>,
     /// Set between MULTI and EXEC.
     pub queue: Option<MultiQueue>,
+    /// For each `CLIENT KILL` of the running EXEC, the connections that it has closed before the writes.
+    pub early_kills: Vec<i64>,
     pub watched: Vec<WatchedKey>,
     /// Input read ahead while the connection was blocked or a send was stalled.
     pub(super) read_ahead: Vec<u8>,
@@ -148,6 +150,7 @@ impl Session {
             disconnected: false,
             bound: Vec::new(),
             queue: None,
+            early_kills: Vec::new(),
             watched: Vec::new(),
             read_ahead: Vec::new(),
             subscriptions: Subscriptions::default(),

@@ -58,7 +58,7 @@ impl Session {
         let (before, user) = (Arc::clone(self.login.user()), self.accounts().users().get(name).cloned());
         let name = String::from_utf8_lossy(name);
         match user {
-            Some(user) if user.is_enabled() => self.login.switch_user(user),
+            Some(user) if user.accepts_certificate() => self.login.switch_user(user),
             None if self.login.may_do_all() => tracing::warn!(
                 client.address = %self.info().addr,
                 "the client's certificate names {name:?}, which is not a user, so it has all permissions of `default`"

@@ -63,7 +63,9 @@ impl Caller {
         let certificate_name = self.certificate_name.as_ref().filter(|_| access.settings.users_by_certificate);
         let user = certificate_name.and_then(|name| users.get(name));
         let user = user.or_else(|| users.get(DEFAULT_USER).filter(|user| user.allows_anonymous()));
-        user.filter(|user| user.is_enabled()).cloned().ok_or(CommandError::fixed("NOAUTH Authentication required."))
+        user.filter(|user| user.accepts_certificate())
+            .cloned()
+            .ok_or(CommandError::fixed("NOAUTH Authentication required."))
     }
 
     fn authorize(&self, access: &Access, entry: &CommandEntry, request: Request<'_>) -> Result<(), CommandError> {

@@ -74,5 +74,6 @@ mod transactions;
 mod transfer;
 mod tx;
 mod txn_history;
+mod users_in_exec;
 mod watch;
 mod without_io_uring;

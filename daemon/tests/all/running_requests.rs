@@ -14,7 +14,7 @@ const SLOW: &str = "local from = os.clock() while os.clock() - from < 0.5 do end
     redis.call('set', 'b', 'user') return redis.call('get', 'a')";
 const REVOCATIONS: [&str; 3] = ["ACL DELUSER u", "ACL SETUSER u resetkeys", "ACL SETUSER u -@all +multi +exec"];
 
-fn grown() -> Cluster {
+pub fn grown() -> Cluster {
     let mut cluster = Cluster::unstarted(&["--groups-per-node", "4"]);
     cluster.start(0, &[]);
     cluster.invitation("start");
@@ -47,7 +47,7 @@ fn begin(admin: &mut Client, port: u16, request: &str) -> Client {
 }
 
 /// The reply, or nothing if the connection is closed.
-fn outcome(mut user: Client) -> String {
+pub fn outcome(mut user: Client) -> String {
     user.reply().map(|reply| text(&reply)).unwrap_or_default()
 }
 
@@ -134,76 +134,6 @@ fn a_flush_that_meets_a_held_key_midway_does_not_claim_to_have_done_nothing() {
     admin.cmd(&format!("TX.PREPARE {id} held"));
     let said = outcome(flusher);
     assert!(said == "OK" || said.starts_with("UNKNOWN the flush may have deleted some keys"), "{said}");
-}
-
-fn exec(client: &mut Client, commands: &[&str]) -> String {
-    client.ok("MULTI");
-    commands.iter().for_each(|command| assert_eq!(text(&client.cmd(command)), "QUEUED"));
-    text(&client.cmd("EXEC"))
-}
-
-#[test]
-fn a_revocation_in_a_transaction_precedes_its_writes() {
-    let (server, replicated, grown) = (Server::standalone(&[]), Cluster::new(&[]), grown());
-    for port in [server.port, replicated.port(0), grown.port(0)] {
-        let mut admin = Client::connect(port);
-        for revocation in REVOCATIONS {
-            let user = begin(&mut admin, port, "BLPOP a 0");
-            let replies = exec(&mut admin, &[revocation, "SET b 1", "RPUSH a secret"]);
-            assert!(["1 OK 1", "OK OK 1"].contains(&replies.as_str()), "{revocation}: {replies}");
-            assert!(!outcome(user).contains("secret") && text(&admin.cmd("LPOP a")) == "secret", "{revocation}");
-        }
-        let user = begin(&mut admin, port, "BLPOP a 0");
-        assert_eq!(exec(&mut admin, &["RPUSH a secret", "ACL DELUSER u"]), "1 1");
-        assert!(!outcome(user).contains("secret") && text(&admin.cmd("LPOP a")) == "secret");
-        admin.ok("ACL SETUSER u");
-        // The commands on users keep their order, and none runs if a watched key has changed.
-        assert_eq!(
-            exec(&mut admin, &["ACL SETUSER u +get", "ACL DELUSER u", "SET b 1", "ACL USERS"]),
-            "OK 1 OK default"
-        );
-        expect(&mut admin, "ACL SETUSER u => OK\nWATCH c => OK");
-        Client::connect(port).ok("SET c 1");
-        exec(&mut admin, &["ACL DELUSER u", "SET b 2"]);
-        expect(&mut admin, "ACL USERS => default u\nGET b => 1\nWATCH c => OK");
-        assert_eq!(exec(&mut admin, &["ACL DELUSER u", "SET b 2"]), "1 OK");
-        assert_eq!(
-            exec(&mut admin, &["SET b 3", "ACL SETUSER u on", "CLIENT KILL USER u", "ACL DELUSER u"]),
-            "OK OK 0 1"
-        );
-        let user = begin(&mut admin, port, "BLPOP a 0");
-        let rotation = ["RPUSH a secret", "ACL SETUSER u resetpass >new", "ACL DELUSER u", "ACL GETUSER u"];
-        assert_eq!(exec(&mut admin, &rotation), "1 OK 1 Null");
-        assert!(!outcome(user).contains("secret") && text(&admin.cmd("LPOP a")) == "secret");
-        let sha = "bc70ae583496ef68242126e5f723b4224435af02";
-        let replies = exec(&mut admin, &["SCRIPT LOAD return(7)", &format!("EVALSHA {sha} 1 a")]);
-        assert_eq!(replies, format!("{sha} 7"));
-    }
-}
-
-/// An atomic part that fails shows which commands have run before it.
-#[test]
-fn a_grant_in_a_transaction_does_not_overtake_a_write() {
-    let server = Server::standalone(&[]);
-    let mut admin = server.client();
-    for (commands, is_early) in [
-        ("ACL SETUSER u resetkeys ~a|WRITE", true),
-        ("WRITE|ACL SETUSER u resetkeys", true),
-        ("WRITE|ACL SETUSER u resetpass >new|CLIENT KILL USER u", true),
-        ("ACL SETUSER u ~a|WRITE", false),
-        ("WRITE|ACL SETUSER u ~a|ACL SETUSER u -flushall", false),
-        ("WRITE|ACL SETUSER u ~a -flushall|SET b 1", false),
-        ("WRITE|ACL SETUSER default -flushall|ACL DELUSER u", false),
-    ] {
-        admin.ok("ACL SETUSER u reset on nopass ~b +@all");
-        let (before, commands) = (admin.cmd("ACL LIST"), commands.replace("WRITE", "GUARD lock 1 SET a 1"));
-        assert!(exec(&mut admin, &Vec::from_iter(commands.split('|'))).contains("FENCED"), "{commands}");
-        assert_eq!(admin.cmd("ACL LIST") != before, is_early, "{commands}");
-    }
-    // A watched key may change until the commit.
-    admin.ok("WATCH b");
-    assert!(exec(&mut admin, &["ACL DELUSER u", "GUARD lock 1 SET a 1"]).contains("FENCED"));
-    expect(&mut admin, "ACL USERS => default u");
 }
 
 #[test]

@@ -11,6 +11,7 @@ pub(crate) mod leader;
 mod proposer;
 mod records;
 pub(crate) mod relay;
+mod restrictions;
 mod script_digests;
 #[cfg(test)]
 mod simulation;
@@ -32,6 +33,7 @@ use parking_lot::{Condvar, Mutex};
 pub use self::configured::FileEvent;
 pub use self::proposer::{LEADER_TIMEOUT, Outcome};
 pub use self::records::{Arrival, Update, setting_edits, user_edits};
+pub use self::restrictions::RestrictionKey;
 pub use self::snapshot::{Edits, Entries, LIBRARY, SCRIPT, SCRIPT_FLUSH, Snapshot, key, only_adds_scripts};
 use crate::access::Access;
 use crate::join::cluster_id;
@@ -74,6 +76,7 @@ pub struct Catalog {
     /// Each connection has at most one job here.
     jobs: mpsc::Sender<proposer::Job>,
     leader: leader::LeaderState,
+    restrictions: restrictions::HeldRestrictions,
 }
 
 /// Permission to change this process alone, as the leader does until all nodes are upgraded. The
@@ -113,6 +116,7 @@ impl Catalog {
             copying: Mutex::default(),
             jobs,
             leader: leader::LeaderState::default(),
+            restrictions: restrictions::HeldRestrictions::default(),
         };
         catalog.attach(&catalog.peers.access);
         (Arc::new(catalog), Workers(receiver))

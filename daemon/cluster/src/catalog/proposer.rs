@@ -10,7 +10,7 @@ use futures_channel::oneshot;
 use serde_json::{Value, json};
 
 use super::snapshot::{Edits, Proposal};
-use super::{INSTALL_TIMEOUT, RETRY_INTERVAL, configured, follower, leader};
+use super::{INSTALL_TIMEOUT, RETRY_INTERVAL, configured, follower, leader, restrictions};
 use crate::identity::random_bytes;
 use crate::node::Node;
 use crate::protocol::{read_message, write_message};
@@ -80,6 +80,7 @@ pub(super) fn run(node: &Node, jobs: &mpsc::Receiver<Job>) {
     loop {
         if reported_at.is_some() {
             apply_agreed_edits(node);
+            lift_abandoned_restrictions(node);
         }
         let job = jobs.recv_timeout(if reported_at.is_some() { MEMBERS_INTERVAL } else { 5 * RETRY_INTERVAL });
         if let Ok(Job { base, edits, submitted_at, reply }) = job {
@@ -148,6 +149,15 @@ fn apply_agreed_edits(node: &Node) {
             // The next round repeats it.
             let _ = propose(node, base.version, edits, Instant::now() + MEMBERS_INTERVAL);
         }
+    }
+}
+
+fn lift_abandoned_restrictions(node: &Node) {
+    let base = node.catalog.current();
+    let edits = restrictions::lift_abandoned(node, &base);
+    if !edits.is_empty() {
+        // The next round repeats it.
+        let _ = propose(node, base.version, edits, Instant::now() + MEMBERS_INTERVAL);
     }
 }
 

@@ -6,7 +6,7 @@ use corering_acl::Users;
 use corering_exec::config::{ConfigParameter, Settings, cluster_parameters};
 
 use super::canary::{Canary, planted};
-use super::snapshot::{Bytes, Edits, Entries, SETTING, Snapshot, USER, key};
+use super::snapshot::{Bytes, Edits, Entries, RESTRICTION, SETTING, Snapshot, USER, key};
 
 /// Whether a node may have served clients by an older catalog after a change was acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,7 +29,7 @@ impl Update<'_> {
 
     /// True for the first update too, because every catalog has the user `default`.
     pub fn touches_rights(&self) -> bool {
-        self.touches(USER) || self.touches(SETTING)
+        self.touches(USER) || self.touches(RESTRICTION) || self.touches(SETTING)
     }
 
     /// Returns `local` with the cluster's settings.
@@ -44,6 +44,8 @@ impl Update<'_> {
         for error in users.restore(lines, settings.default_password(), settings.default_channels) {
             tracing::error!("a user is disabled on this node, which cannot read its rules: {error}");
         }
+        users.lift_restrictions(|_| true);
+        self.snapshot.with_prefix(RESTRICTION).for_each(|(id, lines)| users.restrict(id, lines));
         if self.arrival == Arrival::Late && !planted(Canary::KeepStaleLogins) {
             users.end_logins_by_revoked_credentials(&before);
         }

@@ -13,6 +13,8 @@ use crate::identity::{hex, unhex};
 
 /// Followed by a name. The value is the user's line of an ACL file.
 pub const USER: &[u8] = b"catalog/user/";
+/// Followed by a node's number and an id. The value is the pending rules of users, as lines of an ACL file.
+pub const RESTRICTION: &[u8] = b"catalog/restriction/";
 /// Followed by a name. A setting without an entry has its default value.
 pub const SETTING: &[u8] = b"catalog/setting/";
 /// Followed by the SHA-1 of the source, which is the value.
@@ -138,7 +140,7 @@ impl Snapshot {
     /// The part that a node needs to check its clients before it has found a leader.
     pub(super) fn rights_only(&self) -> Snapshot {
         let mut entries = self.entries.clone();
-        entries.retain(|key, _| key.starts_with(USER) || key.starts_with(SETTING) || **key == *FIRST_DATABASE);
+        entries.retain(|key, _| [USER, RESTRICTION, SETTING, FIRST_DATABASE].iter().any(|kept| key.starts_with(kept)));
         Snapshot { entries, ..*self }
     }
 

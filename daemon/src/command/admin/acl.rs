@@ -153,47 +153,62 @@ fn without_password(rule: &[u8]) -> &[u8] {
     sign.map_or(rule, |at| &rule[..at + 2])
 }
 
+fn set_user(users: &mut Users, request: Request<'_>) -> CommandResult {
+    let name = request.arg(2);
+    if !acl::is_valid_user_name(name) {
+        return Err(CommandError::fixed("ERR Usernames can't contain spaces or null characters"));
+    }
+    let rules = acl::merge_selectors(request.skip(3).iter()).map_err(|open| {
+        error_from_parts(&[b"ERR Unmatched parenthesis in acl selector starting at '", without_password(open), b"'."])
+    })?;
+    users.set(name, &rules).map_err(|bad| {
+        let (rule, reason) = (without_password(&bad.rule), bad.error.to_string());
+        error_from_parts(&[b"ERR Error in ACL SETUSER modifier '", rule, b"': ", reason.as_bytes()])
+    })
+}
+
 fn setuser<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let name = request.arg(2);
-        if !acl::is_valid_user_name(name) {
-            return Err(CommandError::fixed("ERR Usernames can't contain spaces or null characters"));
-        }
-        let rules = acl::merge_selectors(request.skip(3).iter()).map_err(|open| {
-            error_from_parts(&[
-                b"ERR Unmatched parenthesis in acl selector starting at '",
-                without_password(open),
-                b"'.",
-            ])
-        })?;
-        change_users(session, request, |users| {
-            users.set(name, &rules).map_err(|bad| {
-                let reason = bad.error.to_string();
-                error_from_parts(&[
-                    b"ERR Error in ACL SETUSER modifier '",
-                    without_password(&bad.rule),
-                    b"': ",
-                    reason.as_bytes(),
-                ])
-            })
-        })
-        .await?;
+        change_users(session, request, |users| set_user(users, request)).await?;
         session.reply().ok();
         Ok(())
     })
 }
 
+fn delete_users(users: &mut Users, request: Request<'_>) -> Result<usize, CommandError> {
+    let names = request.skip(2);
+    if names.iter().any(|name| name == acl::DEFAULT_USER) {
+        return Err(CommandError::fixed("ERR The 'default' user cannot be removed"));
+    }
+    Ok(names.iter().filter(|name| users.delete(name)).count())
+}
+
 fn deluser<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let names = request.skip(2);
-        if names.iter().any(|name| name == acl::DEFAULT_USER) {
-            return Err(CommandError::fixed("ERR The 'default' user cannot be removed"));
-        }
-        let count =
-            change_users(session, request, |users| Ok(names.iter().filter(|name| users.delete(name)).count())).await?;
+        let count = change_users(session, request, |users| delete_users(users, request)).await?;
         session.reply().integer(count as i64);
         Ok(())
     })
+}
+
+/// Applies a command to a copy of the users. Returns the names of those that it may have changed.
+pub async fn preview(
+    session: &Session,
+    name: &str,
+    request: Request<'_>,
+    users: &mut Users,
+) -> Result<Vec<Vec<u8>>, CommandError> {
+    let valid_names = || request.skip(2).iter().filter(|name| acl::is_valid_user_name(name)).map(<[u8]>::to_vec);
+    match name {
+        "acl|setuser" => set_user(users, request).map(|()| vec![request.arg(2).to_vec()]),
+        "acl|deluser" => delete_users(users, request).map(|_| valid_names().collect()),
+        "acl|load" => {
+            let loaded = users.read_file(&read_acl_file(acl_file(session)?).await?).map_err(load_error)?;
+            let replaced = std::mem::replace(users, loaded);
+            Ok(replaced.iter().chain(users.iter()).map(|user| user.name().to_vec()).collect())
+        }
+        _ => Ok(Vec::new()),
+    }
 }
 
 fn cat(session: &mut Session, request: Request<'_>) -> CommandResult {
@@ -309,15 +324,22 @@ async fn lock_acl_file(session: &Session) -> Arc<()> {
     }
 }
 
+fn load_error(reason: String) -> CommandError {
+    error_from_parts(&[b"ERR ", reason.trim_end().as_bytes()])
+}
+
+async fn read_acl_file(path: PathBuf) -> Result<AclFile, CommandError> {
+    let file = on_own_thread(move || AclFile::read(&path)).await.unwrap_or_else(|error| Err(error.to_string()));
+    file.map_err(load_error)
+}
+
 fn load<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         let (path, _lock) = (acl_file(session)?, lock_acl_file(session).await);
-        let failed = |reason: String| error_from_parts(&[b"ERR ", reason.trim_end().as_bytes()]);
-        let file = on_own_thread(move || AclFile::read(&path)).await.unwrap_or_else(|error| Err(error.to_string()));
-        let file = file.map_err(failed)?;
+        let file = read_acl_file(path).await?;
         // `requirepass` may change until the users are replaced, so the file is parsed only then.
         let replace = |users: &mut Users| {
-            *users = users.read_file(&file).map_err(failed)?;
+            *users = users.read_file(&file).map_err(load_error)?;
             Ok(())
         };
         match catalog::scope(session) {

@@ -1,5 +1,8 @@
 //! CLIENT and its subcommands: listing, naming and closing connections.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use corering_exec::blocked_clients::WaitOutcome;
 use corering_exec::cell::Response;
 use corering_exec::errors::{CommandError, CommandResult};
@@ -296,21 +299,46 @@ impl KillFilter<'_> {
 }
 
 fn kill(session: &mut Session, request: Request<'_>) -> CommandResult {
-    if request.len() == 3 {
-        let filter = KillFilter { addr: Some(request.arg(2)), ..KillFilter::default() };
-        if kill_matching(session, &filter) == 0 {
-            return Err(CommandError::fixed("ERR No such client"));
-        }
-        session.reply().ok();
-        return Ok(());
-    }
+    let early = if session.early_kills.is_empty() { 0 } else { session.early_kills.remove(0) };
     let filter = parse_kill_filter(session, request)?;
-    let count = kill_matching(session, &filter);
-    session.reply().integer(count);
+    let clients = matching_clients(session, &filter);
+    for client in &clients {
+        if client.id == session.info().id {
+            session.close_after_reply();
+        } else {
+            session.registry().kill(client);
+        }
+    }
+    match (request.len(), early + clients.len() as i64) {
+        (3, 0) => return Err(CommandError::fixed("ERR No such client")),
+        (3, _) => session.reply().ok(),
+        (_, count) => session.reply().integer(count),
+    }
     Ok(())
 }
 
+/// Does the part of a queued CLIENT KILL that concerns other connections, and waits until they have ended.
+pub async fn kill_early(session: &mut Session, request: Request<'_>) {
+    /// A connection that is stuck must not keep an administrator waiting.
+    const WAIT_MS_MAX: usize = 250;
+    let filter = parse_kill_filter(session, request);
+    let mut clients = filter.map(|filter| matching_clients(session, &filter)).unwrap_or_default();
+    clients.retain(|client| client.id != session.info().id);
+    clients.iter().for_each(|client| session.registry().kill(client));
+    session.early_kills.push(clients.len() as i64);
+    for _ in 0..WAIT_MS_MAX {
+        clients.retain(|client| session.registry().find(client.id).is_some());
+        if clients.is_empty() {
+            return;
+        }
+        session.sleep(Duration::from_millis(1)).await;
+    }
+}
+
 fn parse_kill_filter<'a>(session: &Session, request: Request<'a>) -> Result<KillFilter<'a>, CommandError> {
+    if request.len() == 3 {
+        return Ok(KillFilter { addr: Some(request.arg(2)), ..KillFilter::default() });
+    }
     let mut filter = KillFilter { skip_self: true, ..KillFilter::default() };
     let mut words = request.skip(2).iter();
     while let Some(word) = words.next() {
@@ -341,19 +369,9 @@ fn parse_kill_filter<'a>(session: &Session, request: Request<'a>) -> Result<Kill
     Ok(filter)
 }
 
-fn kill_matching(session: &mut Session, filter: &KillFilter<'_>) -> i64 {
+fn matching_clients(session: &Session, filter: &KillFilter<'_>) -> Vec<Arc<ClientInfo>> {
     let (own_id, now_ms) = (session.info().id, session.monotonic_ms());
-    let mut count = 0;
-    for client in session.registry().all() {
-        if !filter.matches(&client, own_id, now_ms) {
-            continue;
-        }
-        count += 1;
-        if client.id == own_id {
-            session.close_after_reply();
-        } else {
-            session.registry().kill(&client);
-        }
-    }
-    count
+    let mut clients = session.registry().all();
+    clients.retain(|client| !client.is_killed() && filter.matches(client, own_id, now_ms));
+    clients
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use corering_acl::{Users, glob};
+use corering_acl::{DEFAULT_USER, Users, glob};
 use corering_cluster::catalog::setting_edits;
 use corering_engine::runtime::LocalFuture;
 use corering_exec::config;
@@ -74,32 +74,62 @@ fn get(session: &mut Session, request: Request<'_>) -> CommandResult {
     Ok(())
 }
 
+type Changes<'a> = Vec<(ConfigParameter, &'a str)>;
+
+/// Returns the changes of CONFIG SET, and the settings with them.
+fn parse_changes<'a>(session: &Session, request: Request<'a>) -> Result<(Changes<'a>, Settings), CommandError> {
+    let pairs = request.skip(2);
+    if !pairs.len().is_multiple_of(2) {
+        return Err(CommandError::SYNTAX);
+    }
+    let mut changes = Changes::new();
+    for (i, name) in pairs.iter().enumerate().step_by(2) {
+        let Some(setting) = std::str::from_utf8(name).ok().and_then(config::find_parameter) else {
+            let text = b"ERR Unknown option or number of arguments for CONFIG SET - '";
+            return Err(CommandError::bytes([&text[..], name, b"'"].concat()));
+        };
+        if changes.iter().any(|(other, _)| other.name() == setting.name()) {
+            return set_failed(name, "duplicate parameter");
+        }
+        let Ok(value) = std::str::from_utf8(pairs.arg(i + 1)) else {
+            return set_failed(name, "argument must be text in UTF-8");
+        };
+        changes.push((setting, value));
+    }
+    let mut settings = session.settings().clone();
+    for (setting, value) in &changes {
+        if let Err(reason) = setting.change(&mut settings, value) {
+            return set_failed(setting.name().as_bytes(), &reason.0);
+        }
+    }
+    Ok((changes, settings))
+}
+
+/// Applies the settings that concern users.
+fn apply_to_users(users: &mut Users, changes: &[(ConfigParameter, &str)], wanted: &Settings) {
+    // Apply even if the password is unchanged, because ACL rules may have changed it in the meantime.
+    if sets(changes, "requirepass") {
+        users.set_default_password(wanted.default_password());
+    }
+    if sets(changes, "acl-pubsub-default") {
+        users.set_default_channels(wanted.default_channels);
+    }
+}
+
+fn sets(changes: &[(ConfigParameter, &str)], name: &str) -> bool {
+    changes.iter().any(|(setting, _)| setting.name() == name)
+}
+
+/// Applies CONFIG SET to a copy of the users. Returns the names of those that it may have changed.
+pub fn preview(session: &Session, request: Request<'_>, users: &mut Users) -> Result<Vec<Vec<u8>>, CommandError> {
+    let (changes, wanted) = parse_changes(session, request)?;
+    apply_to_users(users, &changes, &wanted);
+    Ok(Vec::from_iter(sets(&changes, "requirepass").then(|| DEFAULT_USER.to_vec())))
+}
+
 fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let pairs = request.skip(2);
-        if !pairs.len().is_multiple_of(2) {
-            return Err(CommandError::SYNTAX);
-        }
-        let mut changes: Vec<(ConfigParameter, &str)> = Vec::new();
-        for (i, name) in pairs.iter().enumerate().step_by(2) {
-            let Some(setting) = std::str::from_utf8(name).ok().and_then(config::find_parameter) else {
-                let text = b"ERR Unknown option or number of arguments for CONFIG SET - '";
-                return Err(CommandError::bytes([&text[..], name, b"'"].concat()));
-            };
-            if changes.iter().any(|(other, _)| other.name() == setting.name()) {
-                return set_failed(name, "duplicate parameter");
-            }
-            let Ok(value) = std::str::from_utf8(pairs.arg(i + 1)) else {
-                return set_failed(name, "argument must be text in UTF-8");
-            };
-            changes.push((setting, value));
-        }
-        let mut settings = session.settings().clone();
-        for (setting, value) in &changes {
-            if let Err(reason) = setting.change(&mut settings, value) {
-                return set_failed(setting.name().as_bytes(), &reason.0);
-            }
-        }
+        let (changes, settings) = parse_changes(session, request)?;
         // Reload even if the path is unchanged, because the file may hold a new certificate.
         let is_tls_setting = |setting: &ConfigParameter| matches!(setting, ConfigParameter::Native(setting) if setting.name.starts_with("tls"));
         let tls = match changes.iter().find(|(setting, _)| is_tls_setting(setting)) {
@@ -144,22 +174,13 @@ async fn set_cluster_wide(
     changes: &[(ConfigParameter, &str)],
 ) -> Result<bool, CommandError> {
     let wanted = with_changes(session.settings(), changes);
-    let [sets_password, sets_channels] =
-        ["requirepass", "acl-pubsub-default"].map(|name| changes.iter().any(|(setting, _)| setting.name() == name));
     let change_users = |users: &mut Users| {
-        // Apply even if the password is unchanged, because ACL rules may have changed it in the
-        // meantime.
-        if sets_password {
-            users.set_default_password(wanted.default_password());
-        }
-        if sets_channels {
-            users.set_default_channels(wanted.default_channels);
-        }
+        apply_to_users(users, changes, &wanted);
         Ok(())
     };
     match catalog::scope(session) {
         Scope::Process(_permit) => {
-            if sets_password || sets_channels {
+            if sets(changes, "requirepass") || sets(changes, "acl-pubsub-default") {
                 session.shared().change_users(change_users)?;
             }
             session.shared().change_settings(|current| with_changes(current, changes));
@@ -176,7 +197,7 @@ async fn set_cluster_wide(
     }
 }
 
-fn set_failed(name: &[u8], reason: &str) -> CommandResult {
+fn set_failed<T>(name: &[u8], reason: &str) -> Result<T, CommandError> {
     let head = b"ERR CONFIG SET failed (possibly related to argument '";
     Err(CommandError::bytes([&head[..], name, b"') - ", reason.as_bytes()].concat()))
 }

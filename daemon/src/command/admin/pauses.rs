@@ -35,7 +35,7 @@ pub fn unpause(session: &mut Session, _: Request<'_>) -> CommandResult {
 }
 
 /// Returns whether a command may change keys or publish a message.
-fn may_write_or_publish(session: &Session, entry: &CommandEntry, request: Request<'_>) -> bool {
+pub fn may_write_or_publish(session: &Session, entry: &CommandEntry, request: Request<'_>) -> bool {
     if matches!(entry.command.name, "publish" | "spublish" | "pfcount") {
         return true;
     }
@@ -58,7 +58,7 @@ fn is_read_only(entry: &CommandEntry) -> bool {
 
 pub fn delays(session: &Session, entry: &CommandEntry, request: Request<'_>) -> bool {
     let pauses = &session.shared().pauses;
-    pauses.is_active() && pauses.wait(may_write_or_publish(session, entry, request), session.monotonic_ms()).is_some()
+    pauses.is_active() && pauses.applies(may_write_or_publish(session, entry, request), session.monotonic_ms())
 }
 
 /// Waits until no pause applies to this command. Returns false if the client disconnected.

@@ -1,7 +1,7 @@
 //! Transactions: MULTI and EXEC, interactive transactions, and key watches.
 
-mod early_commands;
 pub mod interactive;
 pub mod multi;
 pub mod prepared;
+pub mod restriction;
 pub mod watches;

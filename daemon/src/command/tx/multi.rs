@@ -16,7 +16,7 @@ use corering_exec::receipts::{ReceiptOrder, join_exec_results, split_exec_result
 use corering_exec::watched::WatchedKey;
 use corering_resp::{OwnedRequest, Request};
 
-use super::early_commands;
+use super::restriction;
 use crate::command::admin::pauses::wait_while_paused;
 use crate::command::admit::{Origin, admit};
 use crate::command::lock::guard::guards_of;
@@ -131,7 +131,7 @@ pub fn reject(session: &mut Session, request: Request<'_>, error: CommandError) 
     session.fail(&error);
 }
 
-fn exec_abort(cause: &CommandError) -> CommandError {
+pub(super) fn exec_abort(cause: &CommandError) -> CommandError {
     let reason = cause.as_bytes().strip_prefix(b"ERR ").unwrap_or(cause.as_bytes());
     CommandError::bytes([b"EXECABORT Transaction discarded because of: ", reason].concat())
 }
@@ -161,52 +161,69 @@ fn has_writes(queue: &MultiQueue) -> bool {
 }
 
 fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    // In a cluster, the client's node restricts the users, so that this outlasts a failover.
+    if session.attempt.is_running || !restriction::is_needed(session) {
+        return Box::pin(run_queue(session));
+    }
     Box::pin(async move {
-        let (mut queue, watched) = session.end_multi().ok_or(CommandError::fixed("ERR EXEC without MULTI"))?;
-        if queue.refused {
-            return Err(EXEC_ABORT);
-        }
-        if let Some(order) = &mut session.executor.ctx.receipt {
-            order.is_required = queued_commands(&queue).any(|(entry, _)| entry.command.flags.has(Flags::PUBSUB));
-        }
-        cache_rules::check_space(session, queued_commands(&queue)).map_err(|error| exec_abort(&error))?;
-        for (entry, request) in queued_commands(&queue) {
-            guards_of(entry, request).map_err(|error| exec_abort(&error))?;
-        }
-        if queued_commands(&queue).any(|(entry, _)| !is_in_atomic_op(entry)) {
-            Box::pin(early_commands::run(session, &mut queue, !watched.is_empty())).await?;
-        }
-        let has_scripts = queued_commands(&queue).any(|(entry, _)| script::runs_script(entry));
-        if let Some(slots) = session.client().slots()
-            && (has_scripts
-                || !Reach::of_exec(queued_commands(&queue).map(|(_, request)| request), &watched).fits(slots))
-        {
-            return Box::pin(exec_over_groups(session, &queue, &watched)).await;
-        }
-        if has_scripts {
-            return exec_with_scripts(session, &queue, &watched).await;
-        }
-        let (selected, mut admission) = (session.keyspace(), Admission::of(session));
-        let (issued_ms, batch) = loop {
-            // This may wait for the disk.
-            let prepared = (session.wall_ms(), prepare_batch(session, &queue).await?);
-            let is_paused = session.pauses_writes() && has_writes(&queue);
-            if admission.is_current(session)? && !is_paused {
-                break prepared;
-            }
-            session.select(selected);
-            if is_paused && !Box::pin(wait_while_paused(session, true)).await {
-                return Err(DISCONNECTED);
-            }
-        };
-        match session.ctx().run_exec_batch(batch, watched, issued_ms).await {
-            Ok(results) => reply_exec(session, &queue, selected, results).await,
-            Err(error) => {
-                session.select(selected);
-                Err(error)
-            }
-        }
+        let restriction = restriction::begin(session).await?;
+        let outcome = Box::pin(run_queue(session)).await;
+        restriction::lift(session, restriction).await;
+        outcome
     })
+}
+
+async fn run_queue(session: &mut Session) -> CommandResult {
+    let (queue, watched) = session.end_multi().ok_or(CommandError::fixed("ERR EXEC without MULTI"))?;
+    if queue.refused {
+        return Err(EXEC_ABORT);
+    }
+    if let Some(order) = &mut session.executor.ctx.receipt {
+        order.is_required = queued_commands(&queue).any(|(entry, _)| entry.command.flags.has(Flags::PUBSUB));
+    }
+    cache_rules::check_space(session, queued_commands(&queue)).map_err(|error| exec_abort(&error))?;
+    for (entry, request) in queued_commands(&queue) {
+        guards_of(entry, request).map_err(|error| exec_abort(&error))?;
+    }
+    let has_scripts = queued_commands(&queue).any(|(entry, _)| script::runs_script(entry));
+    if has_scripts {
+        cache_loaded_scripts(session, &queue);
+    }
+    if let Some(slots) = session.client().slots()
+        && (has_scripts || !Reach::of_exec(queued_commands(&queue).map(|(_, request)| request), &watched).fits(slots))
+    {
+        return Box::pin(exec_over_groups(session, &queue, &watched)).await;
+    }
+    if has_scripts {
+        return exec_with_scripts(session, &queue, &watched).await;
+    }
+    let (selected, mut admission) = (session.keyspace(), Admission::of(session));
+    let (issued_ms, batch) = loop {
+        // This may wait for the disk.
+        let prepared = (session.wall_ms(), prepare_batch(session, &queue).await?);
+        let is_paused = session.pauses_writes() && has_writes(&queue);
+        if admission.is_current(session)? && !is_paused {
+            break prepared;
+        }
+        session.select(selected);
+        if is_paused && !Box::pin(wait_while_paused(session, true)).await {
+            return Err(DISCONNECTED);
+        }
+    };
+    match session.ctx().run_exec_batch(batch, watched, issued_ms).await {
+        Ok(results) => reply_exec(session, &queue, selected, results).await,
+        Err(error) => {
+            session.select(selected);
+            Err(error)
+        }
+    }
+}
+
+/// `SCRIPT LOAD` runs after the atomic part, whose `EVALSHA` may already name its script.
+fn cache_loaded_scripts(session: &Session, queue: &MultiQueue) {
+    for (_, request) in queued_commands(queue).filter(|(entry, _)| entry.full_name == "script|load") {
+        script::remember_source(session, request.arg(2));
+    }
 }
 
 async fn prepare_batch(session: &mut Session, queue: &MultiQueue) -> Result<ExecBatch, CommandError> {
@@ -283,12 +300,9 @@ async fn reply_exec(
     };
     session.reply().array(queue.requests.len());
     let (mut results, mut is_skipped) = (results.into_iter(), false);
-    let mut receivers = Receivers::default();
+    let (mut receivers, leaves_gaps) = (Receivers::default(), may_leave_gaps(session, queue));
     for (at, (entry, request)) in queued_commands(queue).enumerate() {
-        let result = match queue.early_replies.get(&at).cloned() {
-            Some(reply) => Some(ExecResult::Replied(reply.map_or_else(Response::Failed, Response::Raw))),
-            None => is_in_atomic_op(entry).then(|| results.next()).flatten(),
-        };
+        let result = is_in_atomic_op(entry).then(|| results.next()).flatten();
         if is_skipped && matches!(entry.command.name, "saga.complete" | "mq.ack") {
             let name = entry.command.name.to_ascii_uppercase();
             tracing::warn!(
@@ -298,6 +312,10 @@ async fn reply_exec(
         is_skipped |= result.as_ref().is_some_and(ExecResult::is_zero) && is_barrier(entry, request);
         let outcome = match result {
             None if is_skipped => Response::Null.write(&mut session.reply()),
+            None if leaves_gaps && is_left_to_node(entry) => {
+                session.leave_gap(at);
+                Ok(())
+            }
             None => match admit(session, entry, request, Origin::Queued) {
                 Ok(()) if session.shared().group.is_some() => {
                     Box::pin(run_in_data_group(session, entry, request, &mut receivers)).await
@@ -314,6 +332,20 @@ async fn reply_exec(
         session.send_if_full().await?;
     }
     Ok(())
+}
+
+/// Whether a command of a forwarded EXEC runs at the client's node. There it finds the right connections,
+/// files and settings, and a failover does not repeat it.
+fn is_left_to_node(entry: &CommandEntry) -> bool {
+    let name = entry.full_name.as_str();
+    name.starts_with("acl|") || matches!(name, "config|get" | "config|set" | "client|kill" | "client|list")
+}
+
+/// The node would run its commands with the user and the reply format from before the transaction.
+fn may_leave_gaps(session: &Session, queue: &MultiQueue) -> bool {
+    session.remote.is_some()
+        && !queued_commands(queue).any(|(entry, _)| matches!(&*entry.full_name, "auth" | "hello" | "client|reply"))
+        && session.cluster().is_some_and(|cluster| cluster.is_upgraded())
 }
 
 /// Runs a queued command that does not operate on keys.

@@ -38,6 +38,10 @@ impl Requests {
         self.args.slice(at.checked_sub(1).map_or(0, |before| self.ends[before])..self.ends[at])
     }
 
+    pub fn try_get(&self, at: usize) -> Option<Request<'_>> {
+        (at < self.ends.len()).then(|| self.get(at))
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = Request<'_>> {
         (0..self.ends.len()).map(|at| self.get(at))
     }

@@ -16,7 +16,7 @@ use corering_engine::runtime::LocalFuture;
 use corering_exec::errors::CommandError;
 
 use super::batch::Effects;
-use super::frames::{Frame, Kind, Output};
+use super::frames::{Frame, Gap, Kind, Output};
 use super::link::Link;
 use super::state::SubscriptionChange;
 use super::wire::Wire;
@@ -114,6 +114,8 @@ pub struct Attempt {
     pub may_have_lost_writes: bool,
     pub waited_ms: u64,
     pub effects: Effects,
+    /// Those of the output that was not sent yet.
+    gaps: Vec<Gap>,
 }
 
 impl Attempt {
@@ -156,6 +158,11 @@ impl Session {
             self.disconnected |= attempt.is_exposed;
         }
         attempt
+    }
+
+    /// Has the client's node run this command of the transaction, and put its reply here. No reply may be pending.
+    pub fn leave_gap(&mut self, position: usize) {
+        self.attempt.gaps.push(Gap { offset: self.output().len() as u64, position: position as u32 });
     }
 
     /// The request for which the current command must write a receipt.
@@ -287,6 +294,9 @@ impl Session {
     fn send_output(&mut self, output: Output) {
         let output = Output { bytes: self.executor.output.take_ready(), ..output };
         if let Some(RemoteClient { channel, .. }) = self.remote.as_deref().filter(|_| !self.disconnected) {
+            if !self.attempt.gaps.is_empty() {
+                channel.send(Kind::Gaps, &std::mem::take(&mut self.attempt.gaps));
+            }
             // Frames without bytes also take memory at a node whose client does not read.
             channel.uncredited.update(|bytes| bytes + output.cost());
             channel.send(Kind::Output, &output);

@@ -81,6 +81,8 @@ frames! {
     Invalidate(Vec<Vec<u8>>) = 45,
     /// To the node: a client, perhaps of another node, redirects its invalidations to this one.
     RedirectTarget(()) = 46,
+    /// To the node: replies that the next output lacks.
+    Gaps(Vec<Gap>) = 47,
 }
 
 pub fn encode(kind: Kind, channel: u64, body: &impl Wire, out: &mut Vec<u8>) {
@@ -104,6 +106,16 @@ pub struct Open {
 }
 
 wire_struct!(Open { client, addr, laddr, context, state, subscriptions });
+
+/// A command of a transaction that the client's node must run.
+pub struct Gap {
+    /// Where in the output's bytes its reply belongs.
+    pub offset: u64,
+    /// Its position in the transaction.
+    pub position: u32,
+}
+
+wire_struct!(Gap { offset, position });
 
 /// Replies and messages for the client, and the state of its session after them.
 #[derive(Default)]

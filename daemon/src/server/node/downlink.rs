@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use corering_cluster::forwarding::LinkOrigin;
 use corering_cluster::notifier::Notifier;
+use corering_cluster::status::Cluster as _;
 use corering_lua::Sha;
 use futures_lite::future;
 
@@ -185,10 +186,7 @@ impl Downlink {
         session.deliver().await;
         let mut is_announced = false;
         while !session.is_closing() && !client.is_killed() && !self.is_ending() {
-            if !is_announced
-                && client.has(ClientFlags::REDIRECT_TARGET)
-                && self.thread.node.announces_redirect_targets()
-            {
+            if !is_announced && client.has(ClientFlags::REDIRECT_TARGET) && self.thread.node.is_upgraded() {
                 channel.send(Kind::RedirectTarget, &());
                 is_announced = true;
             }

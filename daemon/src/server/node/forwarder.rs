@@ -3,6 +3,7 @@
 //! Guards: a batch keeps its id until all of it is answered or given up, and the next one starts
 //! only then (law 17). An error says whether the command may have been executed.
 
+mod gaps;
 mod standing;
 
 use std::rc::Rc;
@@ -27,7 +28,7 @@ use crate::command::route::Route;
 use crate::command::{script, table};
 use crate::connection::forwarding::batch::{Batch, Effects};
 use crate::connection::forwarding::execution::{Channel, WINDOW_BYTES};
-use crate::connection::forwarding::frames::{Frame, Kind, Open, Output};
+use crate::connection::forwarding::frames::{Frame, Gap, Kind, Open, Output};
 use crate::connection::forwarding::state::LeaderState;
 use crate::connection::forwarding::unsynced::UnsyncedWrites;
 use crate::connection::forwarding::wire::Wire as _;
@@ -54,6 +55,8 @@ struct RemoteSession {
     has_batch: bool,
     /// The number of [`Frame::Echo`] that it has not returned.
     echoes: u32,
+    /// Those of its next output.
+    gaps: Vec<Gap>,
 }
 
 impl Drop for RemoteSession {
@@ -278,16 +281,27 @@ impl Forwarder {
                 is_blocked: false,
                 has_batch: false,
                 echoes: 0,
+                gaps: Vec::new(),
             });
         }
     }
 
     async fn take_output(&mut self, session: &mut Session) {
-        while let Some(remote) = &self.remote {
+        while let Some(remote) = &mut self.remote {
             match remote.channel.next_frame() {
-                Some(Frame::Output(output)) => self.apply(session, output),
+                Some(Frame::Output(mut output)) => {
+                    // The credit is for the bytes that the leader has sent.
+                    remote.channel.uncredited.update(|bytes| bytes + output.cost());
+                    if !remote.gaps.is_empty() {
+                        let gaps = std::mem::take(&mut remote.gaps);
+                        output.bytes = Box::pin(self.fill_gaps(session, &output.bytes, gaps)).await;
+                    }
+                    self.apply(session, output);
+                }
+                Some(Frame::Gaps(gaps)) => remote.gaps = gaps,
                 Some(Frame::Outdated(wanted)) => {
-                    Box::pin(self.admit_again(session, Rc::clone(&remote.channel), wanted)).await
+                    let channel = Rc::clone(&remote.channel);
+                    Box::pin(self.admit_again(session, channel, wanted)).await
                 }
                 Some(Frame::Misrouted(())) => self.is_misrouted = true,
                 Some(frame) => self.on_group_frame(session, frame),
@@ -309,7 +323,6 @@ impl Forwarder {
     fn apply(&mut self, session: &mut Session, output: Output) {
         let Some(remote) = &mut self.remote else { return };
         let channel = &remote.channel;
-        channel.uncredited.update(|bytes| bytes + output.cost());
         if channel.uncredited.get() >= WINDOW_BYTES / 2 {
             channel.send(Kind::Credit, &channel.uncredited.take());
         }

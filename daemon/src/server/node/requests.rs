@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use corering_cluster::status::Cluster as _;
 use corering_engine::replication::ReadLevel;
 use corering_engine::{ShardId, TOGETHER};
 use corering_exec::errors::CommandError;
@@ -27,7 +28,7 @@ use crate::command::reach::Reach;
 use crate::command::route::{Route, route};
 use crate::command::spec::Flags;
 use crate::command::table::{self, CommandEntry, LastCommand};
-use crate::command::tx::multi;
+use crate::command::tx::{multi, restriction};
 use crate::connection::forwarding::batch::Requests;
 use crate::connection::handle::Connection;
 use crate::connection::registry::ClientFlags;
@@ -109,7 +110,7 @@ pub async fn serve(
     // A target at another node stays connected, and could not tell that it gets nothing more.
     if server.thread.shared.services.is_stopping()
         && connection.info.redirect_target().is_some()
-        && this.forwarder.thread.node.announces_redirect_targets()
+        && this.forwarder.thread.node.is_upgraded()
     {
         this.forwarder.redirect(&this.session, Vec::new());
     }
@@ -259,9 +260,26 @@ impl NodeConnection {
             return multi::reject(&mut self.session, request, error);
         }
         self.is_publishing = is_publishing;
+        if route == Route::Alone && restriction::is_needed(&self.session) {
+            return Box::pin(self.exec_with_restriction(entry, request, is_muted)).await;
+        }
         self.add_to_batch(entry, request, route, is_muted);
         if route == Route::Alone && entry.full_name == "client|tracking" {
             Box::pin(self.link_redirect_target(request)).await;
+        }
+    }
+
+    async fn exec_with_restriction(&mut self, entry: &CommandEntry, request: Request<'_>, is_muted: bool) {
+        match restriction::begin(&mut self.session).await {
+            Ok(restriction) => {
+                self.add_to_batch(entry, request, Route::Alone, is_muted);
+                self.flush().await;
+                restriction::lift(&mut self.session, restriction).await;
+            }
+            Err(error) => {
+                self.forwarder.may_have_new_context = true;
+                self.session.fail(&error);
+            }
         }
     }
 

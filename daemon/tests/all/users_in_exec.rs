@@ -1,0 +1,133 @@
+//! A transaction that writes and also changes users. On a grown cluster, `a` and `b` are in different groups.
+
+use std::time::Duration;
+
+use crate::cluster_groups::{expect, text};
+use crate::common::cluster::Cluster;
+use crate::common::{Client, Server, until};
+use crate::running_requests::{grown, outcome};
+
+/// Runs the check with the ports of the administrator's node and of another.
+fn on_each_topology(check: impl Fn(u16, u16)) {
+    let server = Server::standalone(&[]);
+    check(server.port, server.port);
+    let cluster = Cluster::new(&[]);
+    check(cluster.port(0), cluster.port(1));
+    check(cluster.port(1), cluster.port(0));
+    let cluster = grown();
+    check(cluster.port(0), cluster.port(0));
+}
+
+/// `|` separates the commands.
+fn send_exec(client: &mut Client, commands: &str) {
+    client.ok("MULTI");
+    commands.split('|').for_each(|command| assert_eq!(text(&client.cmd(command)), "QUEUED", "{command}"));
+    client.send_raw(b"EXEC\r\n").unwrap();
+}
+
+fn exec(client: &mut Client, commands: &str) -> String {
+    send_exec(client, commands);
+    text(&client.reply().unwrap())
+}
+
+fn log_in(port: u16, password: &str) -> Option<Client> {
+    let mut user = Client::connect(port);
+    (!user.cmd(&format!("AUTH u {password}")).is_error()).then_some(user)
+}
+
+/// A prepared transaction holds `a`, so that an EXEC that writes it waits before its commit.
+fn hold(admin: &mut Client) -> String {
+    let id = admin.text("TX.BEGIN");
+    expect(admin, &format!("TX.SET {id} a held => OK\nTX.PREPARE {id} {id} => OK"));
+    format!("TX.ROLLBACKPREPARED {id}")
+}
+
+#[test]
+fn a_blocked_user_does_not_get_what_the_transaction_writes() {
+    on_each_topology(|port, other| {
+        let mut admin = Client::connect(port);
+        for (commands, replies, user_port) in [
+            ("ACL DELUSER u|SET b 1|RPUSH a secret", "1 OK 1", other),
+            ("RPUSH a secret|ACL SETUSER u resetkeys ~b", "1 OK", other),
+            ("RPUSH a secret|ACL SETUSER u -blpop +get|ACL SETUSER v on", "1 OK OK", other),
+            ("RPUSH a secret|ACL DELUSER u|ACL SETUSER u on >new ~* +@all", "1 1 OK", other),
+            ("RPUSH a secret|ACL SETUSER u resetpass >new|CLIENT KILL USER u", "1 OK 1", port),
+            ("CLIENT KILL USER u|RPUSH a secret", "1 1", port),
+            ("ACL SETUSER u off|CLIENT KILL USER u|RPUSH a secret", "OK 1 1", port),
+        ] {
+            for watch in ["UNWATCH", "WATCH c"] {
+                admin.cmd("ACL DELUSER u");
+                admin.ok("ACL SETUSER u on >old ~* +@all");
+                let mut user = log_in(user_port, "old").unwrap();
+                user.send_raw(b"BLPOP a 0\r\n").unwrap();
+                std::thread::sleep(Duration::from_millis(50));
+                admin.ok(watch);
+                assert_eq!(exec(&mut admin, commands), replies, "{commands}");
+                assert!(!outcome(user).contains("secret"), "{commands}");
+                assert_eq!(text(&admin.cmd("LPOP a")), "secret", "{commands}");
+            }
+        }
+    });
+}
+
+#[test]
+fn until_it_ends_a_user_has_only_what_both_its_old_and_its_new_rules_allow() {
+    // A single server waits for a held key before it restricts anybody.
+    let (replicated, grown) = (Cluster::new(&[]), grown());
+    for port in [replicated.port(1), grown.port(0)] {
+        let (mut admin, mut second) = (Client::connect(port), Client::connect(port));
+        for commits in [true, false] {
+            admin.ok("ACL SETUSER u reset on >old >kept ~lost ~kept +@all");
+            let (mut user, rules) = (log_in(port, "old").unwrap(), admin.cmd("ACL LIST"));
+            let mut rights = || ["lost", "kept", "gained"].map(|key| !user.cmd(&format!("GET {key}")).is_error());
+            let logins = || ["old", "kept", "new"].map(|password| log_in(port, password).is_some());
+            let release = hold(&mut second);
+            admin.ok("WATCH c");
+            if !commits {
+                second.ok("SET c 1");
+            }
+            send_exec(&mut admin, "SET a 1|ACL SETUSER u <old >new resetkeys ~kept ~gained");
+            if commits {
+                until("the user is restricted", || rights() == [false, true, false]);
+                assert_eq!((logins(), second.cmd("ACL LIST")), ([false, true, false], rules));
+            }
+            second.integer(&release);
+            assert_eq!(text(&admin.reply().unwrap()) == "OK OK", commits);
+            assert_eq!([rights(), logins()], [[!commits, true, commits]; 2]);
+        }
+    }
+}
+
+#[test]
+fn the_commands_keep_their_order_and_the_caller_its_rights() {
+    on_each_topology(|port, _| {
+        let mut admin = Client::connect(port);
+        let commands = "ACL SETUSER u +get|SET b 1|ACL USERS|ACL DELUSER u|GET b|ACL SETUSER u bad|ACL USERS";
+        let replies = exec(&mut admin, commands);
+        assert!(replies.starts_with("OK OK default u 1 1 ") && replies.ends_with("Syntax error default"), "{replies}");
+        let commands = "ACL SETUSER u on >new ~* +@all|SET b 1|AUTH u new|ACL WHOAMI";
+        assert_eq!(exec(&mut Client::connect(port), commands), "OK OK OK u");
+        let sha = "bc70ae583496ef68242126e5f723b4224435af02";
+        assert_eq!(exec(&mut admin, &format!("SCRIPT LOAD return(7)|EVALSHA {sha} 1 a")), format!("{sha} 7"));
+        admin.ok("ACL SETUSER u resetpass >old");
+        let mut user = log_in(port, "old").unwrap();
+        assert_eq!(exec(&mut user, "SET b 2|ACL SETUSER u -set resetpass >new"), "OK OK");
+        send_exec(&mut user, "INCR b|ACL DELUSER u");
+        outcome(user);
+        expect(&mut admin, "GET b => 3\nACL SETUSER u on >old ~* +@all => OK");
+        until("the restriction has ended", || log_in(port, "old").is_some());
+        admin.cmd("ACL DELUSER u");
+    });
+}
+
+#[test]
+fn a_restriction_ends_with_the_node_that_holds_it() {
+    let mut cluster = Cluster::new(&[]);
+    let (mut admin, mut at_leader) = (Client::connect(cluster.port(1)), Client::connect(cluster.port(0)));
+    admin.ok("ACL SETUSER u on >old ~* +@all");
+    hold(&mut at_leader);
+    send_exec(&mut admin, "SET a 1|ACL DELUSER u");
+    until("the user is restricted", || log_in(cluster.port(2), "old").is_none());
+    cluster.nodes[1].take().unwrap().kill();
+    until("the restriction has ended", || log_in(cluster.port(2), "old").is_some());
+}
