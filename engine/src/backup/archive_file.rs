@@ -18,6 +18,14 @@ use super::store::list;
 /// Bytes per read when searching for seals after an invalid frame.
 const SEARCH_STEP: usize = 1 << 20;
 
+/// Seals are a second apart, so the last one represents the state for that long.
+pub const SEAL_INTERVAL_MS: u64 = 1000;
+
+/// Whether a seal can stand for a later time. One seal may be late, or be missing because the process was killed.
+pub fn is_near(seal_ms: u64, until_ms: u64) -> bool {
+    until_ms < seal_ms + 2 * SEAL_INTERVAL_MS
+}
+
 /// The result of scanning one archive file.
 pub struct ArchiveFile {
     pub path: PathBuf,
@@ -88,12 +96,14 @@ pub fn scan_archive_file(
     let (mut at, mut is_continuous, mut has_records) = (0, false, false);
     while let Some(frame) = read_frame(&*file, at)? {
         let end = at + frame.len() as u64;
+        // Once the clock has passed the time, a seal counts only if the clock has come as close to it again.
+        let reached_ms = scanned.later.and(scanned.last.as_ref()).map_or(0, |last| last.wall_ms);
         match decode(&frame) {
             // The header of a renamed file does not match its name.
             Ok(begin) if at == 0 && begin != (ArchiveFrame::Begin { db_id, after }) => break,
             Ok(ArchiveFrame::Begin { .. }) => is_continuous = has_heartbeats(&frame),
             Ok(ArchiveFrame::Records(_)) => has_records = true,
-            Ok(ArchiveFrame::Seal(mut seal)) if seal.wall_ms <= until_ms => {
+            Ok(ArchiveFrame::Seal(mut seal)) if seal.wall_ms <= until_ms && is_near(seal.wall_ms, reached_ms) => {
                 if let Some(before) = scanned.last.take().filter(|_| seal.next.is_empty()) {
                     seal.next = before.next;
                 }

@@ -30,7 +30,8 @@ use corering_runtime::cipher::Cipher;
 use corering_runtime::{File, Fs, OpenMode};
 
 use super::archive_file::{
-    ArchiveFile, DamagedFrame, LaterSeal, find_successor, list_archive_files, read_frame, scan_archive_file,
+    ArchiveFile, DamagedFrame, LaterSeal, SEAL_INTERVAL_MS, find_successor, is_near, list_archive_files, read_frame,
+    scan_archive_file,
 };
 use super::copier::TableCopier;
 use crate::shard::bulk_load::write_logged_load;
@@ -38,9 +39,6 @@ use crate::shard::recover::ShardEnv;
 
 /// Bytes collected per shard before they are written as tables.
 const MEMTABLE_BYTES: u64 = 32 << 20;
-
-/// Seals are a second apart, so the last one represents the state for that long.
-const SEAL_INTERVAL_MS: u64 = 1000;
 
 /// The archive files that lead from a backup to a later point in time.
 pub struct ArchiveReplay {
@@ -82,10 +80,10 @@ impl ArchiveReplay {
         for (nth, listed @ (_, after)) in files.iter().enumerate() {
             let (mut file, after) = (scan(listed, until_ms)?, *after);
             let reached_ms = file.last.as_ref().map_or(replay.wall_ms, |last| last.wall_ms);
-            let is_skipped = until_ms.is_some_and(|until_ms| until_ms >= reached_ms + 2 * SEAL_INTERVAL_MS);
-            if file.later.is_some() && is_skipped && nth >= corrected_at {
+            let is_skipped = until_ms.is_some_and(|until_ms| !is_near(reached_ms, until_ms));
+            if file.later.is_some_and(|later| is_skipped || later.upto < backup.at) && nth >= corrected_at {
                 for (other, listed) in files.iter().enumerate().skip(nth + 1) {
-                    if scan(listed, until_ms)?.last.is_some() {
+                    if scan(listed, until_ms)?.last.is_some_and(|last| is_near(last.wall_ms, reached_ms)) {
                         corrected_at = other;
                         break;
                     }
@@ -110,7 +108,6 @@ impl ArchiveReplay {
                 Some(last) if last.upto == replay.at => replay.wall_ms = replay.wall_ms.max(last.wall_ms),
                 Some(_) | None => {}
             }
-            // Of two moments at which the clock showed the time, the first counts.
             if later.is_some() {
                 break;
             }
@@ -150,8 +147,7 @@ impl ArchiveReplay {
             None if lag_ms >= SEAL_INTERVAL_MS => Err(Error::invalid(format!(
                 "the archived log in {root} ends at {end} (seconds since 1970), before {until}: omit the time to restore to its end"
             ))),
-            // One seal may be late, or be missing because the process was killed.
-            Some(later) if later.covers_interval && later.upto > self.at && lag_ms >= 2 * SEAL_INTERVAL_MS => {
+            Some(later) if later.covers_interval && later.upto > self.at && !is_near(self.wall_ms, until_ms) => {
                 Err(Error::invalid(format!(
                     "the archived log in {root} was interrupted from {end} to {} (seconds since 1970), so it is unknown which commits \
                      came before {until}: restore until one of those two times",

@@ -145,6 +145,44 @@ fn a_restore_passes_runs_whose_clock_was_ahead() {
 }
 
 #[test]
+fn a_restore_ignores_a_later_step_back_of_the_clock() {
+    let sim = Sim::new(0);
+    let result = sim.block_on(async {
+        let host = sim.host();
+        let engine = Engine::open_on(Arc::clone(&host), options(2)).await.unwrap();
+        engine.backup_async("image").await.unwrap();
+        let (number, until_ms, _) = write(&host, &engine, &sim, 1..41).await[20];
+        sim.jump_wall_ms(-3_600_000);
+        write(&host, &engine, &sim, 41..61).await;
+        engine.close_async().await.unwrap();
+        assert!((number - 12..=number).contains(&newest_at(&sim, Some(until_ms), 0).await));
+    });
+    result.unwrap();
+    sim.power_off();
+}
+
+#[test]
+fn a_restore_to_a_time_when_the_server_was_down_ignores_a_later_run_with_a_slow_clock() {
+    let sim = Sim::new(0);
+    let result = sim.block_on(async {
+        let (host, mut ends_ms) = (sim.host(), Vec::new());
+        for (first, jump_ms) in (1..).step_by(10).zip([0, 60_000, -3_600_000, 3_600_000]) {
+            sim.jump_wall_ms(jump_ms);
+            let engine = Engine::open_on(Arc::clone(&host), options(2)).await.unwrap();
+            if first == 1 {
+                engine.backup_async("image").await.unwrap();
+            }
+            write(&host, &engine, &sim, first..first + 10).await;
+            engine.close_async().await.unwrap();
+            ends_ms.push(host.clock().wall_ms());
+        }
+        assert_eq!(newest_at(&sim, Some(ends_ms[0] + 30_000), 0).await, 10);
+    });
+    result.unwrap();
+    sim.power_off();
+}
+
+#[test]
 fn corruption_of_any_archive_byte_is_reported_or_harmless() {
     let sim = Sim::new(1);
     let result = sim.block_on(async {
