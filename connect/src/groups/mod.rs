@@ -149,12 +149,28 @@ impl From<CallError> for Error {
             CallError::Conflict => {
                 Error::new(CORERING_ERROR_CONFLICT, "a group of the cluster was held, or has changed its leader")
             }
+            CallError::Failed(text) if crate::engine::Error::is_no_space_text(&text) => {
+                Error::new(corering_status::CORERING_ERROR_NO_SPACE, &text)
+            }
             CallError::Failed(text) => {
                 let parse = |(status, message): (&str, &str)| {
                     Some(Error::new(corering_status::from_number(status.parse().ok()?)?, message))
                 };
                 text.split_once(' ').and_then(parse).unwrap_or_else(|| Error::new(CORERING_ERROR_UNSUPPORTED, &text))
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_in_another_group_keeps_its_status() {
+        let full = || crate::engine::Error::NoSpace { path: "the disk of node 1".into() };
+        for sent in [CallError::from(full()), CallError::from(Error::from(full()))] {
+            assert_eq!(Error::from(sent).status, corering_status::CORERING_ERROR_NO_SPACE);
         }
     }
 }

@@ -63,7 +63,7 @@ impl CommandError {
 
     /// An engine's error that a group has passed on as text. A full disk keeps its code, and others get `prefix`.
     pub fn from_group(prefix: &str, message: &str) -> CommandError {
-        let prefix = if message.starts_with("no space left for ") { "MISCONF" } else { prefix };
+        let prefix = if Error::is_no_space_text(message) { "MISCONF" } else { prefix };
         CommandError::text(format!("{prefix} {message}"))
     }
 

@@ -218,6 +218,12 @@ impl Error {
         Error::io("write to", dir, io::Error::new(io::ErrorKind::StorageFull, what))
     }
 
+    /// Whether this is the text of an [`Error::NoSpace`], as another node has sent it.
+    #[doc(hidden)]
+    pub fn is_no_space_text(text: &str) -> bool {
+        text.starts_with("no space left for ")
+    }
+
     /// Returns whether a write was refused for lack of space, and had no effect.
     #[doc(hidden)]
     pub fn is_refused_for_space(&self) -> bool {
