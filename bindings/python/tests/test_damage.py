@@ -93,12 +93,15 @@ def test_compaction_does_not_undo_a_damaged_range_delete(tmp_path: Path) -> None
 
 
 def damage_value(directory, value):
-    found = [(table, at) for table in directory.glob("**/*.table") if (at := table.read_bytes().find(value)) >= 0]
-    assert found
-    for table, at in found:
-        with table.open("r+b") as file:
-            file.seek(at)
-            file.write(b"XXXX")
+    damaged = 0
+    for table in directory.glob("**/*.table"):
+        # A compaction's inputs are deleted in the background.
+        with contextlib.suppress(FileNotFoundError), table.open("r+b") as file:
+            if (at := file.read().find(value)) >= 0:
+                file.seek(at)
+                file.write(b"XXXX")
+                damaged += 1
+    assert damaged
 
 
 @pytest.mark.parametrize("is_reopened", [False, True])
