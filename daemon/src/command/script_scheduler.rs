@@ -70,8 +70,10 @@ impl ScriptScheduler {
 
     /// Call it after an attempt's last command. Returns false if the user's permissions have changed since the
     /// attempt began, or its writes are now paused. Its result must then be discarded, even an error, and it runs again.
+    /// Fails if the connection was closed by CLIENT KILL or for its user.
     pub fn may_finish(&mut self, session: &mut Session, writes: bool) -> Result<bool, CommandError> {
-        let is_current = self.admission.is_current(session);
+        let is_current =
+            if session.info().is_killed() { Err(DISCONNECTED) } else { self.admission.is_current(session) };
         self.is_paused = (writes || self.wrote) && session.pauses_writes();
         if self.is_paused || !matches!(is_current, Ok(true)) {
             self.has_new_rules |= !matches!(is_current, Ok(true));

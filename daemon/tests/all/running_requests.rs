@@ -76,6 +76,18 @@ fn a_script_neither_reads_nor_writes_after_its_user_has_lost_the_right() {
 }
 
 #[test]
+fn a_script_does_not_commit_after_its_client_was_killed() {
+    on_both_topologies(|admin, port, request| {
+        let user = begin(admin, port, request);
+        assert_eq!(admin.integer("CLIENT KILL USER u"), 1);
+        admin.ok("SET b admin");
+        outcome(user);
+        std::thread::sleep(Duration::from_millis(600));
+        assert_eq!(admin.text("GET b"), "admin", "{request}");
+    });
+}
+
+#[test]
 fn a_script_outlasts_a_change_that_leaves_it_its_rights() {
     on_both_topologies(|admin, port, request| {
         admin.ok("MSET a old b admin");
