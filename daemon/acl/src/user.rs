@@ -69,6 +69,13 @@ impl User {
         self.update_unrestricted();
     }
 
+    /// The user as its description defines it.
+    pub fn without_pending_rules(&self) -> User {
+        let mut own = self.clone();
+        own.set_pending_rules(Vec::new());
+        own
+    }
+
     fn update_unrestricted(&mut self) {
         let unrestricted = self.all_rules().all(|rules| rules.selectors().any(Selector::allows_all));
         self.unrestricted = unrestricted;

@@ -88,8 +88,10 @@ fn until_it_ends_a_user_has_only_what_both_its_old_and_its_new_rules_allow() {
             }
             send_exec(&mut admin, "SET a 1|ACL SETUSER u <old >new resetkeys ~kept ~gained");
             if commits {
-                until("the user is restricted", || rights() == [false, true, false]);
-                assert_eq!((logins(), second.cmd("ACL LIST")), ([false, true, false], rules));
+                // The leader, which checks requests, is restricted a moment before the node that checks logins.
+                until("the user is restricted", || [rights(), logins()] == [[false, true, false]; 2]);
+                second.ok("ACL DRYRUN u GET lost");
+                assert_eq!(second.cmd("ACL LIST"), rules);
             }
             second.integer(&release);
             assert_eq!(text(&admin.reply().unwrap()) == "OK OK", commits);
@@ -121,13 +123,15 @@ fn the_commands_keep_their_order_and_the_caller_its_rights() {
 }
 
 #[test]
-fn a_restriction_ends_with_the_node_that_holds_it() {
-    let mut cluster = Cluster::new(&[]);
+fn a_restriction_outlasts_a_short_silence_of_its_node_but_not_its_loss() {
+    let mut cluster = Cluster::new(&["--failover", "400"]);
     let (mut admin, mut at_leader) = (Client::connect(cluster.port(1)), Client::connect(cluster.port(0)));
     admin.ok("ACL SETUSER u on >old ~* +@all");
     hold(&mut at_leader);
     send_exec(&mut admin, "SET a 1|ACL DELUSER u");
     until("the user is restricted", || log_in(cluster.port(2), "old").is_none());
     cluster.nodes[1].take().unwrap().kill();
+    std::thread::sleep(Duration::from_secs(5));
+    assert!(log_in(cluster.port(2), "old").is_none());
     until("the restriction has ended", || log_in(cluster.port(2), "old").is_some());
 }

@@ -11,8 +11,11 @@ use parking_lot::Mutex;
 use super::Catalog;
 use super::snapshot::{Bytes, Edits, RESTRICTION, Snapshot, key};
 use crate::identity::random_bytes;
-use crate::members::is_unresponsive;
+use crate::members::since_last_contact;
 use crate::node::Node;
+
+/// A silent node may still finish its transaction. Meanwhile, a user whose password it changes cannot log in.
+const SILENT_FAILOVERS_MAX: u32 = 40;
 
 /// The keys of the restrictions that this process has handed out.
 #[derive(Default)]
@@ -46,7 +49,8 @@ pub(super) fn lift_abandoned(node: &Node, current: &Snapshot) -> Edits {
         }
         let status = node.root_group.status();
         let member = status.members.iter().find(|member| Some(member.node.0) == owner);
-        node.client().is_some() && member.is_none_or(|member| is_unresponsive(&status, member))
+        let is_lost = |silence| silence > SILENT_FAILOVERS_MAX * node.failover;
+        node.client().is_some() && member.is_none_or(|it| since_last_contact(&status, it.id).is_some_and(is_lost))
     };
     let abandoned = current.with_prefix(RESTRICTION).filter(|(id, _)| is_abandoned(id));
     abandoned.map(|(id, _)| (key(RESTRICTION, id), None)).collect()

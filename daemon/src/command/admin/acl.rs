@@ -253,7 +253,7 @@ fn dryrun(session: &mut Session, request: Request<'_>) -> CommandResult {
     if !entry.command.accepts_argc(inner.len()) {
         return Err(CommandError::arity(&entry.full_name));
     }
-    match permissions::authorize(user, users.catalog(), entry, inner) {
+    match permissions::authorize(&user.without_pending_rules(), users.catalog(), entry, inner) {
         Ok(()) => session.reply().ok(),
         Err(denied) => session.reply().bulk(&denied.explain(name)),
     }

@@ -35,7 +35,7 @@ pub fn unpause(session: &mut Session, _: Request<'_>) -> CommandResult {
 }
 
 /// Returns whether a command may change keys or publish a message.
-pub fn may_write_or_publish(session: &Session, entry: &CommandEntry, request: Request<'_>) -> bool {
+fn may_write_or_publish(session: &Session, entry: &CommandEntry, request: Request<'_>) -> bool {
     if matches!(entry.command.name, "publish" | "spublish" | "pfcount") {
         return true;
     }

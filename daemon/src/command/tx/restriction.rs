@@ -13,10 +13,10 @@ use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::Request;
 
 use super::multi::{exec_abort, queued_commands};
-use crate::command::admin::pauses::may_write_or_publish;
 use crate::command::admin::{acl, client, config};
 use crate::command::catalog::{self, Scope};
 use crate::command::permissions::authorize;
+use crate::command::route::Route;
 use crate::command::table::CommandEntry;
 use crate::connection::Session;
 use crate::connection::multi::MultiQueue;
@@ -29,13 +29,13 @@ pub enum Restriction {
     Cluster(Arc<Catalog>, RestrictionKey),
 }
 
-/// Whether the open transaction has both commands that may take access away, and writes or messages.
+/// Whether the open transaction has both commands that may take access away, and ones on keys or channels.
 pub fn is_needed(session: &Session) -> bool {
     let Some(queue) = session.queue.as_ref().filter(|queue| !queue.refused) else { return false };
     let revokes = ["acl|setuser", "acl|deluser", "acl|load", "config|set", "client|kill"];
     session.replayed.is_none()
         && queued_commands(queue).any(|(entry, _)| revokes.contains(&entry.full_name.as_str()))
-        && queued_commands(queue).any(|(entry, request)| may_write_or_publish(session, entry, request))
+        && queued_commands(queue).any(|(entry, _)| entry.route != Route::Node)
         && session.cluster().is_none_or(|cluster| cluster.is_upgraded())
 }
 
