@@ -133,5 +133,7 @@ fn a_restriction_outlasts_a_short_silence_of_its_node_but_not_its_loss() {
     cluster.nodes[1].take().unwrap().kill();
     std::thread::sleep(Duration::from_secs(5));
     assert!(log_in(cluster.port(2), "old").is_none());
+    // It lasts 16 s, which a new leader counts from the start.
+    std::thread::sleep(Duration::from_secs(10));
     until("the restriction has ended", || log_in(cluster.port(2), "old").is_some());
 }
