@@ -410,9 +410,10 @@ enum corering_open_flags
      */
     CORERING_OPEN_SKIP_DAMAGED_BLOCKS = 256,
     /**
-     * Verify uncompressed blocks whenever they enter the block cache, instead of only once.
+     * Verify uncompressed blocks only once, and then read them in place. That is faster beyond the block
+     * cache, but reads can return later damage.
      */
-    CORERING_OPEN_VERIFY_READS = 512,
+    CORERING_OPEN_NO_VERIFY_READS = 512,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L

@@ -303,8 +303,8 @@ struct open_options {
     corering::encryption_key encryption_key{};
     /// Lets scans, counts and backups omit the keys of a damaged block, instead of failing.
     bool skip_damaged_blocks = false;
-    /// Verifies uncompressed blocks whenever they enter the block cache, instead of only once.
-    bool verify_reads = false;
+    /// Verifies uncompressed blocks whenever they enter the block cache; see CORERING_OPEN_NO_VERIFY_READS.
+    bool verify_reads = true;
 };
 
 /// A duration in options. Each option documents what zero means. A negative duration, such as

@@ -70,8 +70,9 @@ pub enum corering_open_flags {
     /// Let scans, counts and backups omit the keys of a damaged block, instead of returning CORRUPT.
     // Released programs test that 128 is refused.
     CORERING_OPEN_SKIP_DAMAGED_BLOCKS = 256,
-    /// Verify uncompressed blocks whenever they enter the block cache, instead of only once.
-    CORERING_OPEN_VERIFY_READS = 512,
+    /// Verify uncompressed blocks only once, and then read them in place. That is faster beyond the block
+    /// cache, but reads can return later damage.
+    CORERING_OPEN_NO_VERIFY_READS = 512,
 }
 use corering_open_flags::*;
 
@@ -235,7 +236,7 @@ impl corering_options {
             | CORERING_OPEN_COMPRESS_ZSTD as u32
             | CORERING_OPEN_SHARED as u32
             | CORERING_OPEN_SKIP_DAMAGED_BLOCKS as u32
-            | CORERING_OPEN_VERIFY_READS as u32;
+            | CORERING_OPEN_NO_VERIFY_READS as u32;
         check_flags("flags", self.flags, known)?;
         check_zero("reserved", self.reserved)?;
         let default = Options::default();
@@ -265,7 +266,7 @@ impl corering_options {
             encryption_key: crate::encryption::optional_key(caller, self.encryption_key, self.encryption_key_len)?,
             inbox_len: or_default(self.inbox_len.into(), default.inbox_len.into()) as u32,
             skip_damaged_blocks: has(CORERING_OPEN_SKIP_DAMAGED_BLOCKS),
-            verify_reads: has(CORERING_OPEN_VERIFY_READS),
+            verify_reads: !has(CORERING_OPEN_NO_VERIFY_READS),
             pin_threads: has(CORERING_OPEN_PIN_THREADS),
             compression: match (has(CORERING_OPEN_COMPRESS_NONE), has(CORERING_OPEN_COMPRESS_ZSTD)) {
                 (false, false) => Compression::Lz4,

@@ -28,7 +28,7 @@ public:
                     (options.must_not_exist ? CORERING_OPEN_MUST_NOT_EXIST : 0u) |
                     (options.pin_threads ? CORERING_OPEN_PIN_THREADS : 0u) | (options.shared ? CORERING_OPEN_SHARED : 0u) |
                     (options.skip_damaged_blocks ? CORERING_OPEN_SKIP_DAMAGED_BLOCKS : 0u) |
-                    (options.verify_reads ? CORERING_OPEN_VERIFY_READS : 0u) |
+                    (options.verify_reads ? 0u : CORERING_OPEN_NO_VERIFY_READS) |
                     (options.read_only ? CORERING_OPEN_READ_ONLY : 0u) | static_cast<std::uint32_t>(options.compression);
         raw.memtable_bytes = options.memtable_bytes;
         raw.segment_bytes = options.segment_bytes;

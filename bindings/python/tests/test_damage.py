@@ -109,12 +109,12 @@ def damage_value(directory, value):
 def test_verified_reads_detect_damage_after_the_first_verification(tmp_path, size, is_reopened):
     value = random.Random(0).randbytes(size)
     with contextlib.ExitStack() as stack:
-        db = stack.enter_context(corering.open(tmp_path, shards=1, verify_reads=True))
+        db = stack.enter_context(corering.open(tmp_path, shards=1))
         db[b"k"] = value
         db.compact()
         if is_reopened:
             db.close()
-            db = stack.enter_context(corering.open(tmp_path, verify_reads=True))
+            db = stack.enter_context(corering.open(tmp_path))
             assert db[b"k"] == value
         damage_value(tmp_path, value)
         reads = db.get, lambda key: db.multi_get([key])[0], lambda key: dict(db.scan())[key]
@@ -147,13 +147,13 @@ def test_verified_reads_do_not_depend_on_a_stored_filter(tmp_path, origin):
     # A smaller load would write no table.
     entries = {b"%05d" % n: random.Random(n).randbytes(1200) for n in range(KEYS)}
     with contextlib.ExitStack() as stack:
-        db = stack.enter_context(corering.open(tmp_path, shards=1, verify_reads=True))
+        db = stack.enter_context(corering.open(tmp_path, shards=1))
         with db.load() if origin == "load" else contextlib.nullcontext(db) as target:
             target.update(entries.items())
         if origin == "reopen":
             db.checkpoint()
             db.close()
-            db = stack.enter_context(corering.open(tmp_path, verify_reads=True))
+            db = stack.enter_context(corering.open(tmp_path))
         elif origin != "load":
             getattr(db, origin)()
         with max(tmp_path.glob("**/*.table")).open("r+b") as file:

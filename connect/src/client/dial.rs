@@ -407,7 +407,7 @@ impl Dialer {
 
     pub fn warn_of_unverified_reads(&self) {
         if let Target::Directory { options: Some(Options { verify_reads: true, .. }), .. } = &self.target {
-            self.messages.warn("verify_reads has no effect, because the directory's owner lacks it");
+            self.messages.warn("verify_reads has no effect, because the directory's owner has turned it off");
         }
     }
 

@@ -154,7 +154,8 @@ pub struct Options {
     /// [`Error::Corrupt`]. Default: `false`.
     pub skip_damaged_blocks: bool,
     /// Verify uncompressed blocks whenever they enter the block cache, as compressed ones are.
-    /// Otherwise they are verified once, and read in place from then on. Default: `false`.
+    /// Otherwise they are verified once, and read in place from then on: that is faster beyond the
+    /// cache, but misses later damage. Default: `true`.
     pub verify_reads: bool,
     #[doc(hidden)]
     pub limits: StorageLimits,
@@ -220,7 +221,7 @@ impl Default for Options {
             compression: Compression::default(),
             encryption_key: None,
             skip_damaged_blocks: false,
-            verify_reads: false,
+            verify_reads: true,
             limits: StorageLimits::default(),
             finishes: None,
         }

@@ -847,7 +847,7 @@ def open_database(
     compression: str = "lz4",
     encryption_key: Optional[bytes] = None,
     skip_damaged_blocks: bool = False,
-    verify_reads: bool = False,
+    verify_reads: bool = True,
 ) -> Database:
     """Opens the database in a directory, creating it if it does not exist. Close it, or use `with`.
 
@@ -881,8 +881,8 @@ def open_database(
       with a key is encrypted at rest, and raises `WrongKeyError` unless it is opened with that key.
     - `skip_damaged_blocks`: scans, counts and backups omit the keys of a damaged block, instead of
       raising `CorruptError`.
-    - `verify_reads`: verifies uncompressed blocks whenever they enter the block cache, instead of
-      only once. Reads of them beyond the cache are slower, but detect later damage.
+    - `verify_reads`: verifies uncompressed blocks whenever they enter the block cache. With `False`
+      they are verified once: reads beyond the cache are faster, but can return later damage.
 
     The engine chooses defaults for omitted options.
     """
@@ -901,7 +901,7 @@ def open_database(
         | (lib.CORERING_OPEN_READ_ONLY if read_only else 0)
         | (lib.CORERING_OPEN_SHARED if shared else 0)
         | (lib.CORERING_OPEN_SKIP_DAMAGED_BLOCKS if skip_damaged_blocks else 0)
-        | (lib.CORERING_OPEN_VERIFY_READS if verify_reads else 0)
+        | (0 if verify_reads else lib.CORERING_OPEN_NO_VERIFY_READS)
         | codecs[compression]
     )
     given = {
