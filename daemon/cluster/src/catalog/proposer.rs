@@ -144,20 +144,19 @@ fn apply_agreed_edits(node: &Node) {
     if configured::has_pending_edits(&base)
         && let Some(members) = node.client().and(catalog.members())
     {
-        let edits = configured::after_removals(&base, &members);
-        if !edits.is_empty() {
-            // The next round repeats it.
-            let _ = propose(node, base.version, edits, Instant::now() + MEMBERS_INTERVAL);
-        }
+        propose_in_background(node, base.version, configured::after_removals(&base, &members));
     }
 }
 
 fn lift_abandoned_restrictions(node: &Node) {
     let base = node.catalog.current();
-    let edits = restrictions::lift_abandoned(node, &base);
+    propose_in_background(node, base.version, restrictions::lift_abandoned(node, &base));
+}
+
+/// The next round repeats a proposal that fails.
+fn propose_in_background(node: &Node, base: u64, edits: Edits) {
     if !edits.is_empty() {
-        // The next round repeats it.
-        let _ = propose(node, base.version, edits, Instant::now() + MEMBERS_INTERVAL);
+        let _ = propose(node, base, edits, Instant::now() + MEMBERS_INTERVAL);
     }
 }
 
