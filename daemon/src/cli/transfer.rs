@@ -166,7 +166,9 @@ pub fn run_export(matches: &ArgMatches) -> Result<(), Failure> {
     let path = &path(matches, "file");
     let failed = |error| file_error(exit::DISK, path, error);
     if path.as_os_str() == "-" {
-        return files::export(&settings, &mut io::stdout()).and_then(|_| io::stdout().flush().map_err(failed));
+        files::export(&settings, &mut io::stdout())?;
+        exit::warn(NOT_EXPORTED);
+        return io::stdout().flush().map_err(failed);
     }
     crate::directories::refuse_inside_backup(path)?;
     if path.exists() {
