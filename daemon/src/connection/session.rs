@@ -99,6 +99,8 @@ pub struct Session {
     pub queue: Option<MultiQueue>,
     /// For each `CLIENT KILL` of the running EXEC, the connections that it has closed before the writes.
     pub early_kills: Vec<i64>,
+    /// The leader's reply to a batch that the node has sent for itself.
+    pub internal_reply: Vec<u8>,
     pub watched: Vec<WatchedKey>,
     /// Input read ahead while the connection was blocked or a send was stalled.
     pub(super) read_ahead: Vec<u8>,
@@ -151,6 +153,7 @@ impl Session {
             bound: Vec::new(),
             queue: None,
             early_kills: Vec::new(),
+            internal_reply: Vec::new(),
             watched: Vec::new(),
             read_ahead: Vec::new(),
             subscriptions: Subscriptions::default(),

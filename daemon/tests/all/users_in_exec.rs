@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use corering_resp::Value;
+
 use crate::cluster_groups::{expect, text};
 use crate::common::cluster::Cluster;
 use crate::common::{Client, Server, until};
@@ -71,6 +73,29 @@ fn a_blocked_user_does_not_get_what_the_transaction_writes() {
 }
 
 #[test]
+fn a_transaction_whose_watched_key_has_changed_disturbs_nobody() {
+    on_each_topology(|port, _| {
+        let (mut admin, mut writer) = (Client::connect(port), Client::connect(port));
+        admin.ok("ACL SETUSER u on >old ~* +@all");
+        for commands in ["CLIENT KILL USER u|SET b 1", "SET b 1|ACL DELUSER u"] {
+            for changed in ["a", "b"] {
+                let mut user = log_in(port, "old").unwrap();
+                user.send_raw(b"BLPOP list 0\r\n").unwrap();
+                std::thread::sleep(Duration::from_millis(50));
+                admin.ok("WATCH a b");
+                writer.ok(&format!("SET {changed} 0"));
+                send_exec(&mut admin, commands);
+                assert_eq!(admin.reply().unwrap(), Value::Null, "{commands}");
+                assert_eq!(exec(&mut admin, "RPUSH list element"), "1");
+                assert_eq!(text(&user.reply().unwrap()), "list element", "{commands}");
+            }
+        }
+        admin.ok("WATCH a b");
+        assert_eq!(exec(&mut admin, "SET b 1|ACL DELUSER u"), "OK 1");
+    });
+}
+
+#[test]
 fn until_it_ends_a_user_has_only_what_both_its_old_and_its_new_rules_allow() {
     // A single server waits for a held key before it restricts anybody.
     let (replicated, grown) = (Cluster::new(&[]), grown());
@@ -83,15 +108,13 @@ fn until_it_ends_a_user_has_only_what_both_its_old_and_its_new_rules_allow() {
             let logins = || ["old", "kept", "new"].map(|password| log_in(port, password).is_some());
             let release = hold(&mut second);
             admin.ok("WATCH c");
+            send_exec(&mut admin, "SET a 1|ACL SETUSER u <old >new resetkeys ~kept ~gained");
+            // The leader, which checks requests, is restricted a moment before the node that checks logins.
+            until("the user is restricted", || [rights(), logins()] == [[false, true, false]; 2]);
+            second.ok("ACL DRYRUN u GET lost");
+            assert_eq!(second.cmd("ACL LIST"), rules);
             if !commits {
                 second.ok("SET c 1");
-            }
-            send_exec(&mut admin, "SET a 1|ACL SETUSER u <old >new resetkeys ~kept ~gained");
-            if commits {
-                // The leader, which checks requests, is restricted a moment before the node that checks logins.
-                until("the user is restricted", || [rights(), logins()] == [[false, true, false]; 2]);
-                second.ok("ACL DRYRUN u GET lost");
-                assert_eq!(second.cmd("ACL LIST"), rules);
             }
             second.integer(&release);
             assert_eq!(text(&admin.reply().unwrap()) == "OK OK", commits);

@@ -166,6 +166,10 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
         return Box::pin(run_queue(session));
     }
     Box::pin(async move {
+        // A transaction that is bound to abort must not disturb other clients.
+        if session.ctx().any_changed(&session.watched).await == Ok(true) {
+            return Box::pin(run_queue(session)).await;
+        }
         let restriction = restriction::begin(session).await?;
         let outcome = Box::pin(run_queue(session)).await;
         restriction::lift(session, restriction).await;

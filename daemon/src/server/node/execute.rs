@@ -73,6 +73,9 @@ pub async fn execute(session: &mut Session, batch: &Batch) -> Option<Attempt> {
     session.executor.ctx.receipt = None;
     session.settle().await;
     drop(claim);
+    if batch.is_internal && session.attempt.position == batch.answered {
+        session.executor.take_captured();
+    }
     session.swap_reply_mode(reply_mode);
     session.take_queue();
     drop(running);

@@ -93,7 +93,6 @@ pub struct Forwarder {
     pub unsynced: UnsyncedWrites,
     /// The term of the leader that got the last attempt.
     term: Term,
-    internal_reply: Vec<u8>,
     /// Since when the requests that were received together have been waiting for a leader.
     pub waiting_since: Option<Instant>,
 }
@@ -116,7 +115,6 @@ impl Forwarder {
             missed_invalidations: false,
             unsynced,
             term: Term::default(),
-            internal_reply: Vec::new(),
             waiting_since: None,
         }
     }
@@ -337,7 +335,7 @@ impl Forwarder {
             session.set_context(*context);
         }
         session.change_subscriptions(output.subscriptions);
-        self.internal_reply.extend(output.internal_reply);
+        session.internal_reply.extend(output.internal_reply);
         // The first output always has the state.
         if let Some(state) = output.state {
             if self.link.group.is_root() {
@@ -427,12 +425,16 @@ impl Forwarder {
         self.take_output(session).await;
         self.run_remotely(session, None).await;
         self.batch.clear();
-        std::mem::take(&mut self.internal_reply)
+        std::mem::take(&mut session.internal_reply)
     }
 
     async fn run_here(&mut self, session: &mut Session) {
         let context = self.batch.queued.is_some().then(|| session.context());
         let Some(attempt) = execute(session, &self.batch).await else { return };
+        if self.batch.is_internal {
+            let reply = session.executor.take_captured();
+            session.internal_reply = if attempt.delivered > 0 { reply } else { Vec::new() };
+        }
         (self.batch.is_retry, self.is_misrouted) = (true, attempt.is_misrouted && !attempt.is_lost());
         self.note_progress(
             session,

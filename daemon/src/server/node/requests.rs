@@ -270,6 +270,9 @@ impl NodeConnection {
     }
 
     async fn exec_with_restriction(&mut self, entry: &CommandEntry, request: Request<'_>, is_muted: bool) {
+        if !self.check_watched_keys(request, is_muted).await {
+            return;
+        }
         match restriction::begin(&mut self.session).await {
             Ok(restriction) => {
                 self.add_to_batch(entry, request, Route::Alone, is_muted);
@@ -281,6 +284,31 @@ impl NodeConnection {
                 self.session.fail(&error);
             }
         }
+    }
+
+    /// Sends the EXEC without its commands, because one that is bound to abort must not disturb other clients.
+    /// Returns false if that has answered it.
+    async fn check_watched_keys(&mut self, exec: Request<'_>, is_muted: bool) -> bool {
+        // The leader would apply a preceding CLIENT CACHING to the empty transaction.
+        if self.session.watched.is_empty() || self.session.info().has(ClientFlags::TRACKING) {
+            return true;
+        }
+        let (queue, watched) = (self.session.queue.take(), self.session.watched.clone());
+        let batch = &mut self.forwarder.batch;
+        batch.commands.push(exec);
+        (batch.queued, batch.is_alone, batch.is_internal) = (Some(Requests::default()), true, true);
+        batch.is_muted = is_muted;
+        self.flush().await;
+        self.forwarder.may_have_new_context = true;
+        let reply = std::mem::take(&mut self.session.internal_reply);
+        let is_unchanged = reply == b"*0\r\n";
+        if is_unchanged {
+            (self.session.queue, self.session.watched) = (queue, watched);
+        } else {
+            self.session.info().set_queued(None);
+            self.session.reply().raw(&reply);
+        }
+        is_unchanged
     }
 
     /// No leader sees a command that this node rejects, but it ends the effect of CLIENT CACHING too.

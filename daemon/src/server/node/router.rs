@@ -227,6 +227,7 @@ impl Routing<'_> {
             writes_end: batch.writes_end.min(end).saturating_sub(first),
             is_muted: batch.is_muted,
             is_alone: batch.is_alone,
+            is_internal: batch.is_internal,
             waited_ms: batch.waited_ms,
             queued: batch.queued.take(),
             commands,
