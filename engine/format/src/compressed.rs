@@ -191,6 +191,11 @@ impl DecompressedBlock {
         DecompressedBlock(block.bytes().into())
     }
 
+    /// Takes the bytes of a block that is not compressed, and was verified.
+    pub fn from_verified(bytes: Arc<[u8]>) -> DecompressedBlock {
+        DecompressedBlock(bytes)
+    }
+
     #[inline]
     pub fn block(&self) -> BlockRef<'_> {
         BlockRef::reopen_from_header(&self.0).expect("the block was validated during decompression")

@@ -9,6 +9,7 @@
 
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use corering_base::error::{Error, Result};
@@ -206,19 +207,20 @@ impl Table {
         let stored = self.copy_block(handle, on_miss)?;
         Ok(match self.verify_stored(&stored, handle, number)? {
             VerifiedBlock::Owned(block) => VerifiedBlock::Owned(block),
-            VerifiedBlock::InPlace(copy) if was_short || self.verifies_reads() || self.map.is_short_of_memory() => {
-                VerifiedBlock::Owned(DecompressedBlock::copy_of(copy))
+            VerifiedBlock::InPlace(_) if was_short || self.verifies_reads() || self.map.is_short_of_memory() => {
+                VerifiedBlock::Owned(DecompressedBlock::from_verified(stored))
             }
             VerifiedBlock::InPlace(_) => VerifiedBlock::InPlace(self.block_in_place(handle, number)?),
         })
     }
 
     /// A copy of the block as it is stored, unverified.
-    pub(super) fn copy_block(&self, handle: BlockHandle, on_miss: OnMiss) -> Result<Vec<u8>> {
-        let (at, mut stored) = (handle.at as usize, vec![0; handle.len as usize]);
+    pub(super) fn copy_block(&self, handle: BlockHandle, on_miss: OnMiss) -> Result<Arc<[u8]>> {
+        let mut stored: Arc<[u8]> = std::iter::repeat_n(0, handle.len as usize).collect();
+        let (at, buffer) = (handle.at as usize, Arc::get_mut(&mut stored).expect("the buffer is not shared yet"));
         let is_read = match on_miss {
-            OnMiss::Wait => self.map.read(at, &mut stored).map(|()| true),
-            OnMiss::Fail => self.map.try_read(at, &mut stored),
+            OnMiss::Wait => self.map.read(at, buffer).map(|()| true),
+            OnMiss::Fail => self.map.try_read(at, buffer),
         };
         if !is_read.map_err(|error| self.read_error(handle.at, error))? {
             return Err(self.miss_of_copy(byte_range(handle)));

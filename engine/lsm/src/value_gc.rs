@@ -197,7 +197,7 @@ async fn copy_values(values: &[LiveValue], run: &mut RunBuilder<'_>) -> Result<O
             copy = read_without_blocking(&*executor, |on_miss| table.copy_block(handle, on_miss)).await?;
             if is_compressed(&copy) && table.decryptor.is_none() {
                 table.check_crc(&copy, handle, *number).map_err(|error| table.record_damage(*number, error))?;
-                run.value_table()?.add_compressed(version, is_first, &mut copy).await?;
+                run.value_table()?.add_compressed(version, is_first, Arc::make_mut(&mut copy)).await?;
                 None
             } else {
                 Some(table.verify_stored(&copy, handle, *number)?)
