@@ -104,6 +104,19 @@ def damage_value(directory, value):
     assert damaged
 
 
+@pytest.mark.parametrize("skips", [False, True])
+def test_an_earlier_count_does_not_hide_lost_keys(tmp_path, skips):
+    entries = {b"%05d" % n: random.Random(n).randbytes(1200) for n in range(KEYS)}
+    with corering.open(tmp_path, shards=1, skip_damaged_blocks=skips) as db:
+        db.update(entries)
+        db.compact()
+        assert len(db) == KEYS
+        damage_value(tmp_path, entries[b"01000"])
+        db.compact()
+        with contextlib.nullcontext() if skips else pytest.raises(corering.CorruptError):
+            assert len(db) == len(list(db.scan())) < KEYS
+
+
 @pytest.mark.parametrize("is_reopened", [False, True])
 @pytest.mark.parametrize("size", [3000, 64_000, 5_000_000])
 def test_verified_reads_detect_damage_after_the_first_verification(tmp_path, size, is_reopened):

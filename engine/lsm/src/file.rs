@@ -73,6 +73,8 @@ pub struct TableFile {
     pub(super) checked: Box<[AtomicU64]>,
     /// One bit per block, set once it was found damaged. A lock would not be safe after a fork.
     damaged: Box<[AtomicU64]>,
+    /// The number of those bits that are set.
+    damaged_count: AtomicU64,
     /// The offset of a read that has failed and not succeeded since, or [`READABLE`]. The disk may
     /// recover, so its keys do not count as lost.
     unreadable_at: AtomicU64,
@@ -144,6 +146,7 @@ impl Table {
             fingerprint: footer_fingerprint(&bytes),
             checked: bitmap(),
             damaged: bitmap(),
+            damaged_count: AtomicU64::new(0),
             unreadable_at: AtomicU64::new(READABLE),
             log: LogScope::current(),
             hit_streak: AtomicU8::new(0),
@@ -250,6 +253,7 @@ impl Table {
     pub(super) fn report_damage(&self, number: usize, error: &Error, effect: &str) {
         let bit = 1 << (number % 64);
         if self.damaged.get(number / 64).is_some_and(|word| word.fetch_or(bit, Ordering::Relaxed) & bit == 0) {
+            self.damaged_count.fetch_add(1, Ordering::Relaxed);
             self.log.run(|| tracing::error!(%error, "{effect}"));
         }
     }
@@ -279,7 +283,8 @@ impl Table {
         }
         for ((damaged, checked), found) in self.damaged.iter().zip(&self.checked).zip(&other.damaged) {
             let found = found.load(Ordering::Relaxed);
-            damaged.fetch_or(found, Ordering::Relaxed);
+            let new = found & !damaged.fetch_or(found, Ordering::Relaxed);
+            self.damaged_count.fetch_add(new.count_ones().into(), Ordering::Relaxed);
             checked.fetch_and(!found, Ordering::Relaxed);
         }
     }
@@ -287,8 +292,7 @@ impl Table {
     /// The number of blocks found damaged in this table, or in the table that this gap table
     /// replaces.
     pub fn damaged_blocks(&self) -> u64 {
-        let count = |word: &AtomicU64| u64::from(word.load(Ordering::Relaxed).count_ones());
-        if self.is_gap() { 1 } else { self.damaged.iter().map(count).sum() }
+        if self.is_gap() { 1 } else { self.damaged_count.load(Ordering::Relaxed) }
     }
 
     /// [`bloom::hash`], for `get`.

@@ -15,6 +15,7 @@ use super::Lookup;
 use super::memtable::MemWriter;
 use super::node::NewVersion;
 use super::read_state::ReadState;
+use super::table_set::TableSet;
 
 /// Versions per insert batch, whose cache misses overlap.
 const PREFETCH_BATCH: usize = 16;
@@ -90,13 +91,15 @@ pub struct KeyCounter {
     is_complete: bool,
     /// Keys that have expired since the last [`KeyCounter::take_expired`].
     expired: u64,
+    /// The shard's damaged blocks when its existing keys had been counted.
+    damaged_blocks: u64,
 }
 
 impl KeyCounter {
     /// Creates an empty counter. Keys that have expired by `now` will not be counted.
     pub fn new(keyspaces: u16, now: Now, since: CommitTs) -> KeyCounter {
         let spaces = vec![KeyspaceCounts::default(); usize::from(keyspaces)];
-        KeyCounter { spaces, horizon: now, grain_log2: 0, since, is_complete: false, expired: 0 }
+        KeyCounter { spaces, horizon: now, grain_log2: 0, since, is_complete: false, expired: 0, damaged_blocks: 0 }
     }
 
     pub fn is_complete(&self) -> bool {
@@ -202,6 +205,16 @@ impl KeyCounter {
         }
         self.is_complete = true;
         true
+    }
+
+    /// Records the damage that the count of the pre-existing keys has seen.
+    pub fn note_damage(&mut self, tables: &TableSet) {
+        self.damaged_blocks = tables.damaged_blocks();
+    }
+
+    /// Whether it may count keys that a damaged block has lost since.
+    pub fn may_count_lost_keys(&self, tables: &TableSet) -> bool {
+        self.is_complete && tables.damaged_blocks() != self.damaged_blocks
     }
 
     /// Drops expired buckets. Returns false if the clock was set back, which invalidates the

@@ -30,8 +30,10 @@ impl ShardCore {
 
     /// Adds the count of the existing keys.
     pub fn complete_key_count(&mut self, before: KeyCounter) {
-        if let Some(tally) = &mut self.tally {
-            tally.complete(before);
+        if let Some(tally) = &mut self.tally
+            && tally.complete(before)
+        {
+            tally.note_damage(&self.tables);
         }
     }
 
@@ -42,7 +44,7 @@ impl ShardCore {
 
     /// Returns the current number of keys in each counted keyspace, or `None` if it is unknown.
     pub fn key_counts(&mut self, now: &Now) -> Option<Vec<KeyCount>> {
-        if self.tally.as_mut().is_some_and(|tally| !tally.advance(now)) {
+        if self.tally.as_mut().is_some_and(|tally| !tally.advance(now) || tally.may_count_lost_keys(&self.tables)) {
             self.tally = None;
         }
         self.expired_keys += self.tally.as_mut().map_or(0, |tally| tally.take_expired());

@@ -393,7 +393,8 @@ impl<'a> Tx<'a> {
         self.check_scan_intents(&Range::all(keyspace, Direction::Forward))?;
         let (mut count, now) = (KeyCount::default(), *self.now());
         for part in self.shards {
-            let Some(own) = part.tally.and_then(|tally| tally.count(keyspace, &now)) else { return Ok(None) };
+            let tally = part.tally.filter(|tally| !tally.may_count_lost_keys(&part.state.tables));
+            let Some(own) = tally.and_then(|tally| tally.count(keyspace, &now)) else { return Ok(None) };
             count += own;
         }
         let mut keys = count.keys;
