@@ -24,6 +24,16 @@ def open_cold(path: Path) -> corering.Database:
     return corering.open(path)
 
 
+def require_cold(db: corering.Database) -> None:
+    try:
+        for key in list(VALUES)[-20:]:
+            ResidentReader(db).get(key)
+    except corering.BusyError as error:
+        assert "not in memory" in str(error)
+    else:
+        pytest.skip("this file system keeps its files in memory")
+
+
 def test_cold_keys_are_read_through_the_queue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     loads = []
     load = aio.AsyncDatabase._load
@@ -46,14 +56,24 @@ def test_cold_keys_are_read_through_the_queue(tmp_path: Path, monkeypatch: pytes
 
     monkeypatch.setattr(aio.AsyncDatabase, "_load", counted_load)
     with open_cold(tmp_path / "db") as db:
-        try:
-            for key in list(VALUES)[-20:]:
-                ResidentReader(db).get(key)
-        except corering.BusyError as error:
-            assert "not in memory" in str(error)
-        else:
-            pytest.skip("this file system keeps its files in memory")
+        require_cold(db)
         asyncio.run(main(db))
+
+
+@pytest.mark.parametrize("method", ["get", "get_value", "get_for_update"])
+def test_a_transaction_loads_a_cold_key_before_it_reads(tmp_path, monkeypatch, method):
+    loads, load = [], aio.AsyncDatabase._load
+    monkeypatch.setattr(aio.AsyncDatabase, "_load", lambda adb, key, keyspace: loads.append(key) or load(adb, key, keyspace))
+
+    async def main(db):
+        async with aio.AsyncDatabase(db) as adb, adb.transaction() as tx:
+            for key in list(VALUES)[:100]:
+                assert await getattr(tx, method)(key) in (VALUES[key], db.get_value(key))
+
+    with open_cold(tmp_path / "db") as db:
+        require_cold(db)
+        asyncio.run(main(db))
+    assert loads
 
 
 def test_queued_updates_of_cold_keys_keep_their_order(tmp_path: Path) -> None:

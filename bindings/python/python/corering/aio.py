@@ -184,6 +184,15 @@ class AsyncDatabase(Completions):
             with contextlib.suppress(Error):
                 await self._run(Operation.get(key, keyspace=keyspace), None)
 
+    async def _make_resident(self, key: BytesLike, keyspace: KeyspaceLike) -> None:
+        """Precedes a read that cannot fail instead of waiting for the disk."""
+        if not self._db._remote:
+            with contextlib.suppress(Error):
+                try:
+                    self._resident.get_buffer(key, keyspace=keyspace)
+                except BusyError:
+                    await self._load(key, keyspace)
+
     async def snapshot(self) -> Snapshot:
         """Takes a snapshot of the whole database, in another thread because it may wait for a
         write.

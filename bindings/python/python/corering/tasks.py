@@ -159,9 +159,9 @@ class AsyncWatch:
 class AsyncTransaction(TransactionBase):
     """A transaction of one task.
 
-    Among reads and writes, only `get_for_update`, `scan` and `count` suspend. Cancelling the task
-    inside the block rolls the transaction back. A task that is cancelled during the commit does not
-    learn the outcome: call `AsyncDatabase.fate`.
+    Reads may suspend, and writes do not. Cancelling the task inside the block rolls the transaction
+    back. A task that is cancelled during the commit does not learn the outcome: call
+    `AsyncDatabase.fate`.
     """
 
     #: The commit version, once it has committed; 0 if it wrote nothing.
@@ -185,10 +185,12 @@ class AsyncTransaction(TransactionBase):
     async def get(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
     async def get(self, key: BytesLike, default: Any = None, *, keyspace: KeyspaceLike = 0) -> Any:
         """The value as the transaction sees it, own writes included, or `default`."""
+        await self._async_db._make_resident(key, keyspace)
         return await self._call(lambda: self._get(lib.corering_tx_get, key, default, keyspace))
 
     async def get_value(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[Value]:
         """The value with its version and expiry, or None."""
+        await self._async_db._make_resident(key, keyspace)
         return await self._call(lambda: self._value(lib.corering_tx_get, key, keyspace))
 
     @overload
@@ -200,6 +202,7 @@ class AsyncTransaction(TransactionBase):
         key until this one ends.
         """
         key = as_bytes(key)
+        await self._async_db._make_resident(key, keyspace)
         options = read_options(self._db, keyspace)
         queue = self._async_db._queue
 
