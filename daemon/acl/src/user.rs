@@ -60,7 +60,7 @@ impl User {
         std::iter::once(self).chain(self.pending.iter().map(Arc::as_ref))
     }
 
-    pub(super) fn has_pending_rules(&self) -> bool {
+    pub fn has_pending_rules(&self) -> bool {
         !self.pending.is_empty()
     }
 

@@ -249,6 +249,13 @@ pub fn end_wait(session: &Session, entry: &CommandEntry, request: Request<'_>) -
     refused.map_or(Ok(()), |refused| Err(deny(session, &Denied { entry, request, refused }, Origin::Request)))
 }
 
+/// Whether the user's own rules, which `ACL LIST` and `ACL DRYRUN` show, allow the request.
+fn is_only_restricted(session: &Session, denied: &Denied<'_>) -> bool {
+    let (user, catalog) = (session.login().user(), session.login().catalog());
+    user.has_pending_rules()
+        && authorize_one(&user.without_pending_rules(), catalog, denied.entry, denied.request).is_ok()
+}
+
 /// Records a denial in ACL LOG and returns Redis's error for it.
 fn deny(session: &Session, denied: &Denied<'_>, origin: Origin) -> CommandError {
     let reason = match denied.refused {
@@ -263,11 +270,14 @@ fn deny(session: &Session, denied: &Denied<'_>, origin: Origin) -> CommandError 
     };
     let user = session.login().user().name();
     log_denial(session, reason, context, denied.object(), user);
-    let message = match denied.refused {
+    let mut message = match denied.refused {
         PermissionError::Command => denied.explain(user),
         PermissionError::Key(_) => b"No permissions to access a key".to_vec(),
         PermissionError::Channel(_) => b"No permissions to access a channel".to_vec(),
     };
+    if is_only_restricted(session, denied) {
+        message.extend(b", while an EXEC that changes this user runs, or its node is unreachable");
+    }
     match origin {
         Origin::Request => CommandError::bytes([b"NOPERM ", message.as_slice()].concat()),
         Origin::Queued => denial_in_exec(denied),
