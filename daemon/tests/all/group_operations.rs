@@ -534,6 +534,8 @@ fn a_change_of_users_or_settings_or_a_kill_succeeds_only_if_every_group_has_it()
     for change in ["ACL DELUSER u", "ACL DELUSER u", "CONFIG SET maxmemory 1gb loglevel warning"] {
         expect(&mut client, &format!("{change} => UNKNOWN the change is stored, but is not confirmed by node…"));
     }
+    expect(&mut client, "MULTI => OK\nSET k v => QUEUED\nACL SETUSER w on => QUEUED");
+    expect(&mut client, "EXEC => EXECABORT Transaction discarded because of: CLUSTERDOWN other nodes do not answer;…");
     expect(&mut client, "CONFIG GET loglevel => loglevel warning");
     (0..2).for_each(|_| expect(&mut client, &format!("{kill} => UNKNOWN the session has ended, but…")));
     cluster.start(2, &[]);

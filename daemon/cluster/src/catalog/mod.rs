@@ -31,7 +31,7 @@ use futures_channel::oneshot;
 use parking_lot::{Condvar, Mutex};
 
 pub use self::configured::FileEvent;
-pub use self::proposer::{LEADER_TIMEOUT, Outcome};
+pub use self::proposer::{LEADER_TIMEOUT, Outcome, UNKNOWN_OUTCOME};
 pub use self::records::{Arrival, Update, setting_edits, user_edits};
 pub use self::restrictions::RestrictionKey;
 pub use self::snapshot::{Edits, Entries, LIBRARY, SCRIPT, SCRIPT_FLUSH, Snapshot, key, only_adds_scripts};

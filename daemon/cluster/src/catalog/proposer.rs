@@ -21,7 +21,8 @@ pub const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
 const NOT_APPLIED: CommandError =
     CommandError::fixed("CLUSTERDOWN the cluster has no leader that accepts the change; nothing was changed");
-const UNKNOWN: CommandError = CommandError::fixed("ERR the leader was lost; the outcome of the change is unknown");
+pub const UNKNOWN_OUTCOME: CommandError =
+    CommandError::fixed("ERR the leader was lost; the outcome of the change is unknown");
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
@@ -72,7 +73,7 @@ pub(super) struct Job {
 pub(super) async fn submit(jobs: &mpsc::Sender<Job>, base: u64, edits: Edits) -> Result<Outcome, CommandError> {
     let (reply, receiver) = oneshot::channel();
     jobs.send(Job { base, edits, submitted_at: Instant::now(), reply }).map_err(|_| NOT_APPLIED)?;
-    receiver.await.unwrap_or(Err(UNKNOWN))
+    receiver.await.unwrap_or(Err(UNKNOWN_OUTCOME))
 }
 
 pub(super) fn run(node: &Node, jobs: &mpsc::Receiver<Job>) {
@@ -182,7 +183,7 @@ fn propose(node: &Node, base: u64, edits: Edits, deadline: Instant) -> Result<Ou
         }
         std::thread::sleep(RETRY_INTERVAL);
     }
-    Err(if may_be_applied { UNKNOWN } else { NOT_APPLIED })
+    Err(if may_be_applied { UNKNOWN_OUTCOME } else { NOT_APPLIED })
 }
 
 fn attempt(node: &Node, proposal: &mut Proposal, deadline: Instant) -> Answer {

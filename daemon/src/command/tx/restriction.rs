@@ -1,14 +1,14 @@
 //! Restricts the users that an EXEC changes, from before its writes until its last command has run
 //! (docs/internals/catalog.md).
 //!
-//! Guards: nobody sees the transaction's writes by a right or a password that it revokes, or the
-//! replaced values by one that it grants.
+//! Guards: nobody sees the transaction's writes by a right or a password that it revokes, and a
+//! right that it grants begins only after them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corering_acl::Users;
-use corering_cluster::catalog::{Catalog, Edits, Outcome, RestrictionKey};
+use corering_cluster::catalog::{Catalog, Edits, Outcome, RestrictionKey, UNKNOWN_OUTCOME};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::Request;
 
@@ -22,6 +22,8 @@ use crate::connection::Session;
 use crate::connection::multi::MultiQueue;
 
 const NOT_A_MEMBER: CommandError = CommandError::fixed("CLUSTERDOWN this node is not a member yet");
+const UNCONFIRMED: CommandError =
+    CommandError::fixed("CLUSTERDOWN other nodes do not answer; nothing was written, and no user was changed");
 
 pub enum Restriction {
     /// Named by the client's id.
@@ -29,13 +31,15 @@ pub enum Restriction {
     Cluster(Arc<Catalog>, RestrictionKey),
 }
 
-/// Whether the open transaction has both commands that may take access away, and ones on keys or channels.
+/// Whether the open transaction has two of these: a change of users, a CLIENT KILL, and commands on keys or channels.
 pub fn is_needed(session: &Session) -> bool {
     let Some(queue) = session.queue.as_ref().filter(|queue| !queue.refused) else { return false };
-    let revokes = ["acl|setuser", "acl|deluser", "acl|load", "config|set", "client|kill"];
+    let has = |names: &[&str]| queued_commands(queue).any(|(entry, _)| names.contains(&entry.full_name.as_str()));
+    let (changes_users, kills) =
+        (has(&["acl|setuser", "acl|deluser", "acl|load", "config|set"]), has(&["client|kill"]));
     session.replayed.is_none()
-        && queued_commands(queue).any(|(entry, _)| revokes.contains(&entry.full_name.as_str()))
-        && queued_commands(queue).any(|(entry, _)| entry.route != Route::Node)
+        && (changes_users || kills)
+        && (changes_users && kills || queued_commands(queue).any(|(entry, _)| entry.route != Route::Node))
         && session.cluster().is_none_or(|cluster| cluster.is_upgraded())
 }
 
@@ -52,7 +56,8 @@ pub async fn begin(session: &mut Session) -> Result<Option<Restriction>, Command
     session.queue = Some(queue);
     begun.map_err(|error| {
         session.end_multi();
-        exec_abort(&error)
+        // Such an error is about the restriction, but would read as if the transaction's own changes were stored.
+        exec_abort(&if error.code() == b"UNKNOWN" || error == UNKNOWN_OUTCOME { UNCONFIRMED } else { error })
     })
 }
 
