@@ -616,6 +616,15 @@ impl Batcher {
         self.batches.take().into_iter().for_each(|batch| self.submit_batch(batch));
     }
 
+    /// Submits all pending batches, and waits until no later command can overtake them.
+    pub async fn order_all(self: &Rc<Self>) {
+        self.submit_all();
+        let last = self.overtakable.borrow().clone();
+        if let Some(last) = last {
+            last.wait_for_place().await;
+        }
+    }
+
     fn submit_batch(self: &Rc<Self>, mut batch: PendingBatch) {
         let (outcome, mut keys) = (Rc::clone(&batch.outcome), std::mem::take(&mut batch.keys));
         keys.clear();

@@ -120,7 +120,7 @@ pub async fn change_local_users<T>(
     change: impl FnOnce(&mut Users) -> Result<T, CommandError>,
 ) -> Result<T, CommandError> {
     let changed = session.shared().change_users(change)?;
-    for pause in session.shared().pauses_for_revoked_waits() {
+    for pause in session.shared().pauses_for_earlier_requests() {
         session.thread().executor.sleep(pause).await;
     }
     Ok(changed)

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use corering_acl::Users;
 use corering_cluster::catalog::{Arrival, Entries, LIBRARY, Listener, SCRIPT, SCRIPT_FLUSH, Update, key};
+use corering_engine::ShardId;
 use corering_exec::config::Settings;
 use corering_lua::Sha;
 use corering_lua::functions::Library;
@@ -13,7 +14,12 @@ use corering_lua::functions::Library;
 use super::shared::Shared;
 
 /// A connection that is stuck must not keep an administrator waiting.
-const CANCEL_MS_MAX: usize = 250;
+pub const CANCEL_MS_MAX: usize = 250;
+
+/// The pauses to make while `is_pending` holds, for at most [`CANCEL_MS_MAX`].
+pub fn pauses_while(mut is_pending: impl FnMut() -> bool) -> impl Iterator<Item = Duration> {
+    std::iter::repeat_n(Duration::from_millis(1), CANCEL_MS_MAX).take_while(move |_| is_pending())
+}
 
 impl Shared {
     /// Makes a cluster node follow the catalog. Must be called before it serves clients.
@@ -24,24 +30,36 @@ impl Shared {
     /// Changes the users for all connections. Wakes each connection to recheck its permissions.
     /// Those that may not continue are closed.
     pub fn change_users<T, E>(&self, change: impl FnOnce(&mut Users) -> Result<T, E>) -> Result<T, E> {
+        let before = Arc::clone(&self.accounts.users());
         let changed = self.accounts.change(change)?;
+        let after = Arc::clone(&self.accounts.users());
+        let has_changed = |name: &[u8]| {
+            let is_kept = |old| after.get(name).is_some_and(|new| new.is_same(old) && new.has_same_permissions(old));
+            before.get(name).is_some_and(|old| !is_kept(old))
+        };
         for client in self.registry.all_with_forwarded() {
             client.rights.refresh(&self.accounts);
             client.mailbox.wake();
-            if client.rights.is_user_deleted() {
-                // Its thread ends a reply that is being sent.
-                self.registry.wake_thread(client.thread());
+            if client.rights.is_user_deleted() || has_changed(&client.user()) {
+                // Its thread also ends a reply that is being sent to a deleted user.
+                self.request_fence(client.thread());
             }
         }
         Ok(changed)
     }
 
-    /// The pauses to make before a change of users is acknowledged, so that no revoked wait takes what is written afterwards.
-    pub fn pauses_for_revoked_waits(&self) -> impl Iterator<Item = Duration> + use<> {
-        let mut clients = self.registry.all_with_forwarded();
-        std::iter::repeat_n(Duration::from_millis(1), CANCEL_MS_MAX).take_while(move |_| {
+    pub fn request_fence(&self, thread: ShardId) {
+        self.fences.request(thread);
+        self.registry.wake_thread(thread);
+    }
+
+    /// The pauses to make before a change of users or a CLIENT PAUSE is acknowledged, so that an earlier
+    /// request neither takes nor overwrites what is written afterwards.
+    pub fn pauses_for_earlier_requests(&self) -> impl Iterator<Item = Duration> {
+        let (mut clients, fences) = (self.registry.all_with_forwarded(), self.fences.requested());
+        pauses_while(move || {
             clients.retain(|client| client.rights.is_wait_revoked());
-            !clients.is_empty()
+            !clients.is_empty() || !self.fences.are_passed(&fences)
         })
     }
 
@@ -78,7 +96,7 @@ impl Listener for Shared {
                 update.apply_to_users(users, &self.services.settings());
                 Ok::<(), Infallible>(())
             });
-            self.pauses_for_revoked_waits().for_each(std::thread::sleep);
+            self.pauses_for_earlier_requests().for_each(std::thread::sleep);
         }
         self.apply_scripts(update);
         // The first update also drops libraries that the catalog never had.

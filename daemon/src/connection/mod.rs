@@ -2,7 +2,8 @@
 //! connections.
 
 pub mod caching;
-mod catalog;
+pub mod catalog;
+mod fences;
 pub mod forwarding;
 pub mod handle;
 mod key_queries;

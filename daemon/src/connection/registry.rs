@@ -488,6 +488,11 @@ impl Registry {
             .collect()
     }
 
+    /// Whether the connection's task still runs, even if it was killed.
+    pub fn is_registered(&self, id: u64) -> bool {
+        self.stripe_of(id).lock().contains_key(&id)
+    }
+
     pub fn find(&self, id: u64) -> Option<Arc<ClientInfo>> {
         let found = self.stripe_of(id).lock().get(&id).cloned();
         found.filter(|client| !client.is_killed())

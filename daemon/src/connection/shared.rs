@@ -22,6 +22,7 @@ use corering_tls::Tls;
 use crossbeam_utils::CachePadded;
 use parking_lot::{Condvar, Mutex};
 
+use super::fences::Fences;
 use super::lock_sessions::LockSessions;
 use super::master_names::MasterNames;
 use super::migrations::Migrations;
@@ -153,6 +154,7 @@ pub struct ServerState {
     /// The TLS configuration for new connections.
     pub tls: ArcSwapOption<Tls>,
     pub registry: Arc<Registry>,
+    pub fences: Fences,
     pub pubsub: Arc<PubSub>,
     pub migrations: Migrations,
     pub master_names: MasterNames,
@@ -196,6 +198,7 @@ impl Shared {
             thread_count,
             tls: ArcSwapOption::from_pointee(tls),
             registry,
+            fences: Fences::new(thread_count),
             pubsub,
             blocked: AtomicUsize::new(0),
             stats,

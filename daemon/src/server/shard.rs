@@ -283,6 +283,9 @@ impl ShardServer {
             threads.report_usage(self.thread.shard, now_ns, self.thread.executor.usage());
             let serving = self.serving();
             serving.iter().for_each(|serving| self.maintain_engine(serving, now_ms));
+            if let Some(fence) = self.thread.shared.fences.pending(self.thread.shard).filter(|_| is_notified) {
+                self.thread.executor.spawn(TaskClass::Foreground, Box::pin(Rc::clone(&self).pass_fence(fence)));
+            }
             if self.thread.shard.index() == 0 && now_ms - rebalanced_ms >= REBALANCE_MS {
                 rebalanced_ms = now_ms;
                 let may_migrate = self.thread.shared.services.settings().move_connections;
@@ -304,6 +307,15 @@ impl ShardServer {
             }
         }
         self.thread.shared.mark_drained(self.thread.shard);
+    }
+
+    async fn pass_fence(self: Rc<Self>, fence: u64) {
+        for serving in self.serving() {
+            serving.batcher.order_all().await;
+            // An engine that has closed makes no more writes visible.
+            let _ = serving.client.fence().await;
+        }
+        self.thread.shared.fences.pass(self.thread.shard, fence);
     }
 
     fn maintain_engine(&self, serving: &ServerThread, now_ms: u64) {

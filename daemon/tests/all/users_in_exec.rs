@@ -1,6 +1,7 @@
 //! A transaction that writes and also changes users. On a grown cluster, `a` and `b` are in different groups.
 
-use std::time::Duration;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
 use corering_resp::Value;
 
@@ -72,6 +73,78 @@ fn a_blocked_user_does_not_get_what_the_transaction_writes() {
     });
 }
 
+/// Each writes new values to `b` as the user `u`, until that fails.
+fn start_writers(port: u16, admin: &mut Client) -> [JoinHandle<()>; 4] {
+    let writers = [(); 4].map(|()| log_in(port, "old").unwrap()).map(|mut user| {
+        std::thread::spawn(move || {
+            (0..).all(|n| {
+                user.send_raw(format!("MSET b late{n} {{b}}2 late\r\n").as_bytes()).is_ok()
+                    && user.reply().is_ok_and(|reply| !reply.is_error())
+            });
+        })
+    });
+    until("the user writes", || text(&admin.cmd("GET b")).starts_with("late"));
+    writers
+}
+
+#[test]
+fn a_revoked_or_killed_writer_does_not_overwrite_a_later_write() {
+    on_each_topology(|port, _| {
+        let mut admin = Client::connect(port);
+        for commands in [
+            "MULTI|SET b final|ACL SETUSER u off|CLIENT KILL USER u|EXEC",
+            "MULTI|SET b final|ACL SETUSER u -mset|EXEC",
+            "MULTI|SET b final|ACL DELUSER u|EXEC",
+            "CLIENT KILL USER u|SET b final",
+            "ACL SETUSER u -mset|SET b final",
+            "ACL DELUSER u|SET b final",
+        ] {
+            for _ in 0..5 {
+                admin.ok("ACL SETUSER u on >old ~* +@all");
+                let writers = start_writers(port, &mut admin);
+                admin.send_raw((commands.replace('|', "\r\n") + "\r\n").as_bytes()).unwrap();
+                commands.split('|').for_each(|command| assert!(!admin.reply().unwrap().is_error(), "{command}"));
+                writers.into_iter().for_each(|writer| writer.join().unwrap());
+                assert_eq!(text(&admin.cmd("GETDEL b")), "final", "{commands}");
+            }
+        }
+    });
+}
+
+#[test]
+fn no_write_appears_after_a_pause_or_a_revocation_has_replied() {
+    on_each_topology(|port, _| {
+        let mut admin = Client::connect(port);
+        for command in ["CLIENT PAUSE 60000 WRITE", "ACL SETUSER u -mset", "CLIENT KILL USER u"].repeat(5) {
+            admin.ok("ACL SETUSER u on >old ~* +@all");
+            let writers = start_writers(port, &mut admin);
+            let started = Instant::now();
+            assert!(!admin.cmd(command).is_error());
+            let (has_given_up, first) = (started.elapsed() >= Duration::from_millis(250), admin.cmd("GET b"));
+            std::thread::sleep(Duration::from_millis(20));
+            assert!(admin.cmd("GET b") == first || has_given_up, "{command}");
+            admin.ok("CLIENT UNPAUSE");
+            admin.cmd("ACL DELUSER u");
+            writers.into_iter().for_each(|writer| writer.join().unwrap());
+            admin.cmd("DEL b");
+        }
+    });
+}
+
+#[test]
+fn a_killed_client_does_not_return_with_the_password_that_the_transaction_revokes() {
+    on_each_topology(|port, _| {
+        let mut admin = Client::connect(port);
+        for _ in 0..5 {
+            admin.ok("ACL SETUSER u reset on >old +@all");
+            let mut user = log_in(port, "old").unwrap();
+            let has_returned = std::thread::spawn(move || user.reply().is_err() && log_in(port, "old").is_some());
+            assert_eq!(exec(&mut admin, "CLIENT KILL USER u|ACL SETUSER u resetpass >new"), "1 OK");
+            assert!(!has_returned.join().unwrap());
+        }
+    });
+}
+
 #[test]
 fn a_transaction_whose_watched_key_has_changed_disturbs_nobody() {
     on_each_topology(|port, _| {
@@ -112,6 +185,11 @@ fn until_it_ends_a_user_has_only_what_both_its_old_and_its_new_rules_allow() {
             // The leader, which checks requests, is restricted a moment before the node that checks logins.
             until("the user is restricted", || [rights(), logins()] == [[false, true, false]; 2]);
             second.ok("ACL DRYRUN u GET lost");
+            let mut restricted = log_in(port, "kept").unwrap();
+            for (key, is_by_own_rules) in [("lost", false), ("gained", true)] {
+                let error = text(&restricted.cmd(&format!("GET {key}")));
+                assert_eq!(error.ends_with("access a key"), is_by_own_rules, "{error}");
+            }
             assert_eq!(second.cmd("ACL LIST"), rules);
             if !commits {
                 second.ok("SET c 1");

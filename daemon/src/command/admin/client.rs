@@ -1,8 +1,8 @@
 //! CLIENT and its subcommands: listing, naming and closing connections.
 
 use std::sync::Arc;
-use std::time::Duration;
 
+use corering_engine::runtime::LocalFuture;
 use corering_exec::blocked_clients::WaitOutcome;
 use corering_exec::cell::Response;
 use corering_exec::errors::{CommandError, CommandResult};
@@ -11,6 +11,7 @@ use corering_types::args::{integer, validate_name};
 
 use crate::command::admin::{pauses, tracking};
 use crate::command::spec::{ALL_NODES, Categories, Command, CommandGroup, Flags, Handler};
+use crate::connection::catalog::pauses_while;
 use crate::connection::registry::{ClientFlags, ClientInfo};
 use crate::connection::session::{ReplyMode, Session};
 
@@ -39,7 +40,7 @@ const SUBCOMMANDS: &[Command] = &[
     sub("info", 2, "6.2.0", BASE, Handler::Immediate(info))
         .tips(&["nondeterministic_output"])
         .summary("Returns information about this connection."),
-    sub("kill", -3, "2.4.0", ADMIN, Handler::Immediate(kill))
+    sub("kill", -3, "2.4.0", ADMIN, Handler::Async(kill))
         .usage("[<ip:port>] [ID <client-id>] [TYPE <type>] [USER <username>] [ADDR <ip:port>] [LADDR <ip:port>] [SKIPME <yes-or-no>] [MAXAGE <seconds>]")
         .complexity("O(N) where N is the number of connections")
         .summary(
@@ -59,7 +60,7 @@ const SUBCOMMANDS: &[Command] = &[
     sub("order", -2, "0.2.0", BASE.or(Flags::NO_MULTI), Handler::Immediate(order))
         .usage("[STRICT | SLOT]")
         .summary("Sets or returns whether a pipeline keeps its order only within each hash slot, so that groups run it at once."),
-    sub("pause", -3, "3.0.0", ADMIN, Handler::Immediate(pauses::pause))
+    sub("pause", -3, "3.0.0", ADMIN, Handler::Async(pauses::pause))
         .usage("<timeout> [WRITE|ALL]")
         .summary("Suspends all client commands, or only writes, for the given number of milliseconds."),
     sub("reads", -2, "0.2.0", BASE, Handler::Immediate(super::read_levels::client_reads))
@@ -298,41 +299,45 @@ impl KillFilter<'_> {
     }
 }
 
-fn kill(session: &mut Session, request: Request<'_>) -> CommandResult {
-    let early = if session.early_kills.is_empty() { 0 } else { session.early_kills.remove(0) };
-    let filter = parse_kill_filter(session, request)?;
-    let clients = matching_clients(session, &filter);
-    for client in &clients {
-        if client.id == session.info().id {
+fn kill<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    Box::pin(async move {
+        let early = if session.early_kills.is_empty() { 0 } else { session.early_kills.remove(0) };
+        let clients = matching_clients(session, &parse_kill_filter(session, request)?);
+        if clients.iter().any(|client| client.id == session.info().id) {
             session.close_after_reply();
-        } else {
-            session.registry().kill(client);
         }
-    }
-    match (request.len(), early + clients.len() as i64) {
-        (3, 0) => return Err(CommandError::fixed("ERR No such client")),
-        (3, _) => session.reply().ok(),
-        (_, count) => session.reply().integer(count),
-    }
-    Ok(())
+        let count = early + clients.len() as i64;
+        kill_others(session, clients).await;
+        match (request.len(), count) {
+            (3, 0) => return Err(CommandError::fixed("ERR No such client")),
+            (3, _) => session.reply().ok(),
+            (_, count) => session.reply().integer(count),
+        }
+        Ok(())
+    })
 }
 
-/// Does the part of a queued CLIENT KILL that concerns other connections, and waits until they have ended.
+/// Does the part of a queued CLIENT KILL that concerns other connections.
 pub async fn kill_early(session: &mut Session, request: Request<'_>) {
-    /// A connection that is stuck must not keep an administrator waiting.
-    const WAIT_MS_MAX: usize = 250;
     let filter = parse_kill_filter(session, request);
-    let mut clients = filter.map(|filter| matching_clients(session, &filter)).unwrap_or_default();
+    let clients = filter.map(|filter| matching_clients(session, &filter)).unwrap_or_default();
+    let count = kill_others(session, clients).await;
+    session.early_kills.push(count as i64);
+}
+
+/// Waits until the connections have ended, so that their last writes precede the caller's next. Returns their number.
+async fn kill_others(session: &Session, mut clients: Vec<Arc<ClientInfo>>) -> usize {
     clients.retain(|client| client.id != session.info().id);
     clients.iter().for_each(|client| session.registry().kill(client));
-    session.early_kills.push(clients.len() as i64);
-    for _ in 0..WAIT_MS_MAX {
-        clients.retain(|client| session.registry().find(client.id).is_some());
-        if clients.is_empty() {
-            return;
-        }
-        session.sleep(Duration::from_millis(1)).await;
+    let count = clients.len();
+    let pauses = pauses_while(|| {
+        clients.retain(|client| session.registry().is_registered(client.id));
+        !clients.is_empty()
+    });
+    for pause in pauses {
+        session.sleep(pause).await;
     }
+    count
 }
 
 fn parse_kill_filter<'a>(session: &Session, request: Request<'a>) -> Result<KillFilter<'a>, CommandError> {

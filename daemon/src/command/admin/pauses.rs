@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use corering_engine::runtime::LocalFuture;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{OwnedRequest, Request};
 use corering_types::args::integer;
@@ -13,7 +14,19 @@ use crate::command::table::{self, CommandEntry};
 use crate::connection::pauses::PauseMode;
 use crate::connection::session::Session;
 
-pub fn pause(session: &mut Session, request: Request<'_>) -> CommandResult {
+pub fn pause<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    Box::pin(async move {
+        start_pause(session, request)?;
+        session.shared().shards().for_each(|thread| session.shared().request_fence(thread));
+        for pause in session.shared().pauses_for_earlier_requests() {
+            session.sleep(pause).await;
+        }
+        session.reply().ok();
+        Ok(())
+    })
+}
+
+fn start_pause(session: &Session, request: Request<'_>) -> CommandResult {
     let mode = match request.get(3).map(<[u8]>::to_ascii_lowercase).as_deref() {
         None | Some(b"all") => PauseMode::All,
         Some(b"write") => PauseMode::Writes,
@@ -24,7 +37,6 @@ pub fn pause(session: &mut Session, request: Request<'_>) -> CommandResult {
     let ms = u64::try_from(ms).map_err(|_| CommandError::fixed("ERR timeout is negative"))?;
     let until_ms = session.monotonic_ms().checked_add(ms).filter(|until_ms| i64::try_from(*until_ms).is_ok());
     session.shared().pauses.start(mode, until_ms.ok_or(out_of_range)?);
-    session.reply().ok();
     Ok(())
 }
 

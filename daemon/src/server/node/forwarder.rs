@@ -26,6 +26,7 @@ use crate::command::admin::cluster::write_status;
 use crate::command::calls::no_group_leader;
 use crate::command::route::Route;
 use crate::command::{script, table};
+use crate::connection::catalog::CANCEL_MS_MAX;
 use crate::connection::forwarding::batch::{Batch, Effects};
 use crate::connection::forwarding::execution::{Channel, WINDOW_BYTES};
 use crate::connection::forwarding::frames::{Frame, Gap, Kind, Open, Output};
@@ -466,13 +467,18 @@ impl Forwarder {
             channel.send(Kind::Batch, &self.batch);
         }
         self.batch.is_retry = true;
+        // The killer of a client waits for it, and expects that its last writes are done.
+        let mut killed_ms_left = CANCEL_MS_MAX / 2;
         while let Some(remote) = &self.remote
             && self.batch.answered < self.batch.len().min(self.pause_at)
             && !self.is_misrouted
             && !session.is_closing()
-            && !session.info().is_killed()
+            && (!session.info().is_killed() || !remote.is_blocked && killed_ms_left > 0)
         {
-            if remote.is_blocked {
+            if session.info().is_killed() {
+                killed_ms_left -= 1;
+                session.sleep(Duration::from_millis(1)).await;
+            } else if remote.is_blocked {
                 others.iter().for_each(|others| others.redirect(session, &mut self.standing.redirected));
                 // The mailbox wakes this task for each frame.
                 let channel = Rc::clone(&remote.channel);
