@@ -317,6 +317,19 @@ def test_a_handle_skips_another_database_at_the_address_of_a_node(tmp_path: Path
         assert db[b"k"] == b"own" and first.command("DBSIZE") == 0
 
 
+@pytest.mark.parametrize("reads", ["strong", "any"])
+def test_a_new_handle_follows_no_redirect_into_another_database(tmp_path, reads):
+    with cluster(tmp_path, lambda path, *flags: Server(path, *flags, "--failover", 3000)) as nodes:
+        leader = nodes.leader()
+        follower = next(node for node in nodes.nodes if node is not leader)
+        leader.command("SET", "k", "own")
+        leader.kill()
+        with contextlib.closing(Server(tmp_path / "other", port=leader.port)) as stranger:
+            with corering.connect(follower.url, reads=reads, timeout=60) as db:
+                db[b"n"] = b"1"
+            assert stranger.command("DBSIZE") == 0 and nodes.leader().command("DBSIZE") == 2
+
+
 def test_a_watch_outlasts_a_restart_but_ends_at_another_database(server: Server) -> None:
     with corering.connect(server.url) as db, db.watch(prefix=b"") as watch, Mirror(db, b"") as mirror:
         for key in (b"before", b"after"):

@@ -308,11 +308,18 @@ impl Dialer {
         let words = [b"CALLS", version.as_bytes(), role].into_iter().chain(group.as_ref().map(String::as_bytes));
         let line = command(&mut link, &Vec::from_iter(words), deadline)?;
         // A refusal does not say whose it is. Every node greets a client that accepts a follower.
-        if (state.has_met_stranger || was_single) && line.starts_with('-')
+        let must_learn_cluster = line.starts_with("-REDIRECT ") && !self.identity.knows_cluster();
+        if must_learn_cluster
+            || (state.has_met_stranger || was_single) && line.starts_with('-')
             || ["-CLUSTERDOWN", "-ERR this server is not a cluster"].iter().any(|start| line.starts_with(start))
         {
             let greeting = command(&mut link, &[b"CALLS", version.as_bytes(), b"ANY"], deadline)?;
-            greeting.strip_prefix("+OK").map_or(Ok(()), |nodes| self.identity.check_server(addresses, nodes))?;
+            match greeting.strip_prefix("+OK") {
+                Some(nodes) => self.identity.check_server(addresses, nodes)?,
+                // The leader's address may lead to another server, which the handle would then belong to.
+                None if must_learn_cluster => return Err(Error::new(CORERING_ERROR_BUSY, &greeting)),
+                None => {}
+            }
         }
         if let Some(leader) = line.strip_prefix("-REDIRECT ") {
             left.push_front(with_port(leader).ok_or_else(Error::malformed)?);

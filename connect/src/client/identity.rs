@@ -68,6 +68,10 @@ impl Identity {
         self.served().filter(|_| addresses.len() > 1 && self.cluster.get().is_none()).map(|served| served.database)
     }
 
+    pub fn knows_cluster(&self) -> bool {
+        self.cluster.get().is_some()
+    }
+
     /// Checks the words of a server's reply to `CALLS`. `addresses` are those that the program has named.
     pub fn check_server(&self, addresses: &[String], greeting: &str) -> Result<()> {
         let id = |name| greeting.split(' ').find_map(|word| u64::from_str_radix(word.strip_prefix(name)?, 16).ok());
