@@ -194,6 +194,31 @@ fn point_in_time_recovery_stops_at_the_given_second() {
 }
 
 #[test]
+fn a_backup_fails_if_the_server_sees_another_directory_at_its_path() {
+    let [ours, theirs] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let command_in = |home: &Path, args: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_corering"));
+        command.current_dir(home).args(args);
+        command
+    };
+    let serve = ["serve", "--dir", "data", "--shards", "1", "--port", "0", "--port-file", "port"];
+    let _server = KillOnDrop(command_in(theirs.path(), &serve).stderr(Stdio::null()).spawn().unwrap());
+    until("the server starts", || theirs.path().join("port").exists());
+    let dir = theirs.path().join("data");
+    let back_up = |dest| command_in(ours.path(), &["backup", text(&dir), dest]).output().unwrap();
+    for dest in ["earlier", "earlier"] {
+        expect_success(&back_up(dest));
+    }
+    for dest in ["/proc/self/cwd/new", "/proc/self/cwd/earlier"] {
+        let (status, message) = expect_failure(&back_up(dest));
+        assert!(status == 1 && message.contains("another directory"), "{message}");
+    }
+    std::fs::create_dir(theirs.path().join("volume")).unwrap();
+    let output = back_up("/proc/self/cwd/volume/new");
+    assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("another directory"));
+}
+
+#[test]
 fn backup_and_restore_errors_name_the_cause_and_the_remedy() {
     let home = tempfile::tempdir().unwrap();
     let [dir, backup, full] = ["data", "image", "full"].map(|name| home.path().join(name));
