@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures_lite::future::{self, or};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, XattrFlags, fgetxattr, flock, lsetxattr};
 
 use crate::Result;
 use crate::engine::layout::SHARED_FILE;
@@ -29,6 +29,8 @@ use crate::server::{self, Clients, Host, HostKind, ObjectAdmission};
 use crate::signals::without_signals;
 
 const BACKLOG: u32 = 1024;
+const ACL_ATTRIBUTE: &str = "system.posix_acl_access";
+const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct Directory(File);
@@ -61,7 +63,14 @@ impl Directory {
         let (path, dir) = (self.socket_path(), self.0.metadata()?);
         let bound = BoundSocket::unix_replacing(&path, 0o600, BACKLOG)?;
         let chown = |user| std::os::unix::fs::lchown(&path, user, Some(dir.gid()));
-        let writers = dir.mode() & if chown(Some(dir.uid())).or_else(|_| chown(None)).is_ok() { 0o022 } else { 0o002 };
+        let has_group = chown(Some(dir.uid())).or_else(|_| chown(None)).is_ok();
+        let mut buffer = vec![0; ATTRIBUTE_BYTES_MAX];
+        let acl = fgetxattr(&self.0, ACL_ATTRIBUTE, &mut buffer[..]).ok().map(|len| &buffer[..len]);
+        if has_group && acl.is_some_and(|acl| lsetxattr(&path, ACL_ATTRIBUTE, acl, XattrFlags::empty()).is_ok()) {
+            return Ok(bound);
+        }
+        // With an ACL, the group's bits are its mask, and not the group's rights.
+        let writers = dir.mode() & if has_group && acl.is_none() { 0o022 } else { 0o002 };
         if writers != 0 {
             fs::set_permissions(&path, fs::Permissions::from_mode(0o600 | writers))?;
         }

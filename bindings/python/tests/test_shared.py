@@ -9,6 +9,7 @@ import pickle
 import shutil
 import signal
 import socket
+import struct
 import subprocess
 import sys
 import time
@@ -358,3 +359,15 @@ def test_a_guest_warns_if_the_owner_does_not_write_its_archive(
         guest.put(b"key", b"value")
     expected = [f"{cause} keep_log"] if cause else []
     assert [text.rpartition(" has ")[2] for text in caplog.messages if "receives no commits" in text] == expected
+
+
+def test_the_socket_has_the_acl_of_its_directory(tmp_path):
+    # user::rwx, user:1234:rwx, group::r-x, mask::rwx, other::---
+    entries = [(1, 7, -1), (2, 7, 1234), (4, 5, -1), (16, 7, -1), (32, 0, -1)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    try:
+        os.setxattr(tmp_path, "system.posix_acl_access", acl)
+    except OSError:
+        pytest.skip("this file system has no ACLs")
+    with corering.open(tmp_path, shared=True, **SMALL):
+        assert os.getxattr(tmp_path / "shared", "system.posix_acl_access") == acl
