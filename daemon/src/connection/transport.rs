@@ -297,6 +297,11 @@ impl Transport {
         Some(DetachedTransport { stream: self.stream?.detach()?, mode: self.mode })
     }
 
+    /// Like [`Stream::has_input_ended`].
+    pub fn has_input_ended(&self) -> bool {
+        self.stream.as_ref().is_some_and(Stream::has_input_ended)
+    }
+
     pub fn stop_receiving(&self) {
         self.stream.iter().for_each(Stream::stop_receiving);
     }

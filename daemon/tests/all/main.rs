@@ -2,6 +2,7 @@
 //! engine per module would take longer than the tests. Each test starts its own servers on free
 //! ports.
 
+mod abandoned_writes;
 mod acl;
 mod backup;
 mod backup_integrity;

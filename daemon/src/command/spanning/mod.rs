@@ -236,7 +236,8 @@ pub async fn commit<T>(
             deadline_ms = None;
         }
         let now_ms = session.monotonic_ms();
-        if now_ms > *deadline_ms.get_or_insert(now_ms + wait_ms_max(session)) || session.is_attempt_over() {
+        let is_late = now_ms > *deadline_ms.get_or_insert(now_ms + wait_ms_max(session));
+        if is_late || session.is_attempt_over() || session.is_abandoned() && (error == UNAVAILABLE || met_intent) {
             let groups = session.cluster().map(|cluster| cluster.groups()).filter(|_| error == UNAVAILABLE);
             let down = groups.and_then(|groups| used.iter().find(|group| groups.leader_of(**group).is_none()));
             return Err(down.map_or(error, |group| {

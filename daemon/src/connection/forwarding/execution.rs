@@ -62,6 +62,11 @@ impl Channel {
         match frame {
             Frame::Credit(bytes) => self.uncredited.update(|uncredited| uncredited.saturating_sub(bytes)),
             Frame::Admitted(version) => self.admitted_at.set(version),
+            Frame::Abandoned(()) => self.client.set(ClientFlags::ABANDONED, true),
+            Frame::Batch(_) => {
+                self.client.set(ClientFlags::ABANDONED, false);
+                self.inbox.borrow_mut().push_back(frame);
+            }
             frame => self.inbox.borrow_mut().push_back(frame),
         }
         self.client.mailbox.wake();
@@ -179,6 +184,11 @@ impl Session {
     /// had no effect before it. So a wait may be longer than the life of a receipt.
     pub(in crate::connection) fn blocked_check(&self) -> Option<(u64, LocalFuture<'static, ()>)> {
         self.attempt.is_running.then(|| (self.wall_ms(), self.timer(Some(BLOCKED_CHECK_INTERVAL))))
+    }
+
+    /// Whether the client has closed its connection while its writes were waiting.
+    pub fn is_abandoned(&self) -> bool {
+        self.info().has(ClientFlags::ABANDONED)
     }
 
     /// Whether the running attempt can no longer be completed here.

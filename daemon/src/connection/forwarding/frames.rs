@@ -83,6 +83,8 @@ frames! {
     RedirectTarget(()) = 46,
     /// To the node: replies that the next output lacks.
     Gaps(Vec<Gap>) = 47,
+    /// To the leader: the client has given up, so its commands are not tried again.
+    Abandoned(()) = 48,
 }
 
 pub fn encode(kind: Kind, channel: u64, body: &impl Wire, out: &mut Vec<u8>) {

@@ -261,7 +261,8 @@ async fn run_past_intents(session: &mut Session, request: Request<'_>) -> Vec<u8
     // `MIGRATE` has copied its keys by the time it meets an intent.
     let may_repeat = session.attempt.met_intent.get().is_some() && !request.arg(0).eq_ignore_ascii_case(b"migrate");
     loop {
-        session.attempt.met_intent.set((may_repeat && session.monotonic_ms() < deadline_ms).then_some(false));
+        let may_wait = session.monotonic_ms() < deadline_ms && !session.is_abandoned();
+        session.attempt.met_intent.set((may_repeat && may_wait).then_some(false));
         session.executor.capture();
         if let Some((entry, remaining)) = run_inline(session, &LastCommand::default(), request) {
             run_deferred(session, entry, request, remaining).await;

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use corering_cluster::status::Cluster as _;
 use corering_engine::Durability;
 use corering_engine::raft::Term;
 use corering_exec::errors::CommandError;
@@ -469,12 +470,19 @@ impl Forwarder {
         self.batch.is_retry = true;
         // The killer of a client waits for it, and expects that its last writes are done.
         let mut killed_ms_left = CANCEL_MS_MAX / 2;
+        let mut knows_of_abandonment = false;
         while let Some(remote) = &self.remote
             && self.batch.answered < self.batch.len().min(self.pause_at)
             && !self.is_misrouted
             && !session.is_closing()
             && (!session.info().is_killed() || !remote.is_blocked && killed_ms_left > 0)
         {
+            if session.is_abandoned()
+                && !std::mem::replace(&mut knows_of_abandonment, true)
+                && self.thread.node.is_upgraded()
+            {
+                remote.channel.send(Kind::Abandoned, &());
+            }
             if session.info().is_killed() {
                 killed_ms_left -= 1;
                 session.sleep(Duration::from_millis(1)).await;
@@ -528,7 +536,7 @@ impl Forwarder {
         table::find_for_request(self.batch.commands.get(0)).is_some_and(|entry| names.contains(&&*entry.full_name))
     }
 
-    /// Returns false if the batch has waited long enough.
+    /// Returns false if the batch has waited long enough, or if its client has given up.
     async fn wait_for_leader(&mut self, session: &mut Session) -> bool {
         if session.is_closing() || session.info().is_killed() {
             return true;
@@ -538,7 +546,7 @@ impl Forwarder {
         let is_stopping = self.thread.follower.shared.services.is_stopping();
         let limit = if is_stopping { limit.min(self.thread.node.failover) } else { limit };
         let left = limit.saturating_sub(self.waiting_since.get_or_insert_with(Instant::now).elapsed());
-        if left == Duration::ZERO {
+        if left == Duration::ZERO || session.is_abandoned() {
             return false;
         }
         if self.is_root() && self.thread.leader().is_some() || self.link.uplink().is_some() {
@@ -546,7 +554,7 @@ impl Forwarder {
         } else {
             future::or(session.info().mailbox.notified(), session.sleep(left)).await;
         }
-        true
+        !session.is_abandoned()
     }
 
     fn give_up(&mut self, session: &mut Session) {
@@ -578,6 +586,9 @@ impl Forwarder {
         session.swap_reply_mode(reply_mode);
         if self.batch.queued.is_some() {
             session.unwatch();
+        }
+        if session.is_abandoned() {
+            session.close_after_reply();
         }
     }
 }

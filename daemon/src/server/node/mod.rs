@@ -4,6 +4,7 @@
 //! leader, and otherwise over the thread's `uplink` and the leader's `downlink`. With several
 //! groups, the `router` comes first and has a forwarder for each.
 
+mod abandonment;
 pub mod data_groups;
 mod downlink;
 mod each_group;

@@ -14,7 +14,9 @@ use corering_engine::{ShardId, TOGETHER};
 use corering_exec::errors::CommandError;
 use corering_groups::GroupId;
 use corering_resp::{Decoded, Decoder, Protocol, Request, parse_i64};
+use futures_lite::future;
 
+use super::abandonment;
 use super::forwarder::Forwarder;
 use super::replica_reads::{ReplicaAccess, is_replica_read};
 use super::router::{Router, Routing};
@@ -159,17 +161,32 @@ impl NodeConnection {
         self.replica.release();
         if !self.forwarder.batch.is_empty() {
             // Boxed, so that the future of an idle connection stays small.
-            let NodeConnection { session, forwarder, router, .. } = self;
-            let unrouted = match forwarder.thread.node.groups.is_grown() || router.is_observing {
+            Box::pin(self.forward()).await;
+            self.has_heard_leader = true;
+            self.replica.on_leader_reply();
+            self.check_lease();
+        }
+    }
+
+    async fn forward(&mut self) {
+        let NodeConnection { session, forwarder, router, is_publishing, .. } = self;
+        let (connection, thread) = (session.shared_connection(), Rc::clone(&forwarder.thread));
+        let has_effects = forwarder.batch.writes_end > 0 || *is_publishing;
+        let forward = async {
+            let unrouted = match thread.node.groups.is_grown() || router.is_observing {
                 true => Some(std::mem::take(&mut forwarder.batch)),
-                false => Box::pin(forwarder.flush(session, None)).await,
+                false => forwarder.flush(session, None).await,
             };
             if let Some(batch) = unrouted {
                 Box::pin(router.run(session, forwarder, batch)).await;
             }
-            self.has_heard_leader = true;
-            self.replica.on_leader_reply();
-            self.check_lease();
+        };
+        let watch = async {
+            if has_effects { abandonment::watch(&connection, &thread).await } else { future::pending().await }
+        };
+        future::or(forward, watch).await;
+        if session.is_abandoned() {
+            connection.info.set(ClientFlags::ABANDONED, false);
         }
     }
 

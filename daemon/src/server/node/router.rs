@@ -253,7 +253,8 @@ impl Routing<'_> {
 
     /// Gives the report of a split a moment to arrive.
     pub async fn await_map(&mut self) -> CommandResult {
-        if self.root.waiting_since.get_or_insert_with(Instant::now).elapsed() > self.root.thread.leader_wait() {
+        let waited = self.root.waiting_since.get_or_insert_with(Instant::now).elapsed();
+        if waited > self.root.thread.leader_wait() || self.session.is_abandoned() {
             return Err(NO_OWNER);
         }
         self.session.sleep(5 * POLL_INTERVAL).await;

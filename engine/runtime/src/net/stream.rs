@@ -277,6 +277,12 @@ impl Stream {
         self.sent().await
     }
 
+    /// Whether the peer has closed its side, even if some of its bytes have not been received yet.
+    pub fn has_input_ended(&self) -> bool {
+        use rustix::event::{PollFd, PollFlags, Timespec, poll};
+        matches!(poll(&mut [PollFd::new(&*self.socket, PollFlags::RDHUP)], Some(&Timespec::default())), Ok(1))
+    }
+
     /// Shuts down the read side: a pending receive returns zero bytes. Sends continue.
     pub fn stop_receiving(&self) {
         // Fails only if the peer is already gone.
