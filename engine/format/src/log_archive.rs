@@ -89,6 +89,18 @@ pub fn parse_file_name(name: &str) -> Option<(u64, CommitTs)> {
     (file_name(db_id, after) == name).then_some((db_id, after))
 }
 
+/// The name of the empty file that stands for a gap between two commits, until a backup has made up for it.
+pub fn gap_file_name(db_id: u64, after: CommitTs, upto: CommitTs) -> String {
+    format!("{db_id:016x}-{}-{}.gap", after.0, upto.0)
+}
+
+/// Returns the two commits, if this is the name of a gap of that database.
+pub fn parse_gap_file_name(db_id: u64, name: &str) -> Option<(CommitTs, CommitTs)> {
+    let (after, upto) = name.strip_suffix(".gap")?.split_once('-')?.1.split_once('-')?;
+    let (after, upto) = (CommitTs(after.parse().ok()?), CommitTs(upto.parse().ok()?));
+    (gap_file_name(db_id, after, upto) == name).then_some((after, upto))
+}
+
 /// A records frame under construction.
 pub struct RecordsFrame(Vec<u8>);
 

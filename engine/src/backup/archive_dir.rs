@@ -9,12 +9,13 @@ use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
-use corering_format::log_archive::{Seal, encode_begin, encrypt_frame, file_name};
+use corering_format::log_archive::{Seal, encode_begin, encrypt_frame, file_name, gap_file_name, parse_gap_file_name};
 use corering_runtime::{File, Fs, OpenMode};
 
 use super::archive_file::{list_archive_files, scan_archive_file};
 use super::restore::DirLock;
-use super::store::lock;
+use super::stats::ArchiveGap;
+use super::store::{list, lock};
 use crate::shard::recover::sync_dir;
 
 /// A file ends with the first seal that brings it to this size.
@@ -25,6 +26,8 @@ pub struct ArchiveDir {
     db_id: u64,
     lock: Option<DirLock>,
     newest: Option<NewestFile>,
+    /// What [`ArchiveDir::store_gap`] has stored, unless its last call has failed.
+    stored_gap: Option<Option<ArchiveGap>>,
 }
 
 /// The last file that this writer created.
@@ -39,7 +42,7 @@ struct NewestFile {
 
 impl ArchiveDir {
     pub fn new(fs: Arc<dyn Fs>, db_id: u64) -> ArchiveDir {
-        ArchiveDir { fs, db_id, lock: None, newest: None }
+        ArchiveDir { fs, db_id, lock: None, newest: None, stored_gap: None }
     }
 
     /// Switches to what the path leads to now. True if the directory was replaced, or the newest
@@ -77,6 +80,36 @@ impl ArchiveDir {
             }
         }
         Ok(None)
+    }
+
+    /// Returns the gaps that no backup has made up for.
+    pub fn gaps(&self) -> Result<Vec<ArchiveGap>> {
+        let parse =
+            |name: &String| parse_gap_file_name(self.db_id, name).map(|(after, upto)| ArchiveGap { after, upto });
+        Ok(list(&self.fs, "")?.iter().filter_map(parse).collect())
+    }
+
+    /// Durably replaces what [`ArchiveDir::gaps`] returns.
+    pub fn store_gap(&mut self, gap: Option<ArchiveGap>) -> Result<()> {
+        if self.stored_gap == Some(gap) {
+            return Ok(());
+        }
+        self.stored_gap = None;
+        let stored = self.gaps()?;
+        let path = |gap: &ArchiveGap| PathBuf::from(gap_file_name(self.db_id, gap.after, gap.upto));
+        let failed = |verb, gap, error| Error::io(verb, self.fs.root().join(path(gap)), error);
+        if let Some(new) = gap.as_ref().filter(|gap| !stored.contains(gap)) {
+            self.fs.open(&path(new), OpenMode::CreateNew).map_err(|error| failed("create", new, error))?;
+            sync_dir(&self.fs, "".as_ref())?;
+        }
+        for old in stored.iter().filter(|old| Some(**old) != gap) {
+            self.fs.remove_file(&path(old)).map_err(|error| failed("remove", old, error))?;
+        }
+        if !stored.is_empty() {
+            sync_dir(&self.fs, "".as_ref())?;
+        }
+        self.stored_gap = Some(gap);
+        Ok(())
     }
 
     pub fn has_open_file(&self) -> bool {

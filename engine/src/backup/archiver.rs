@@ -62,7 +62,7 @@ pub(super) async fn run_archiver(
 ) {
     let dir = ArchiveDir::new(dir, client.root().record().db_id);
     let mut archiver = Archiver { client, executor, dir, recorder, progress: None, progress_before_replace: None };
-    let mut has_failed = false;
+    let (mut has_failed, mut had_gap) = (false, false);
     loop {
         let requests = std::mem::take(&mut *handle.requests.lock());
         let began_ms = archiver.client.clock().monotonic_ms();
@@ -81,6 +81,10 @@ pub(super) async fn run_archiver(
             Ok(()) | Err(_) => {}
         }
         has_failed = sealed.is_err();
+        let has_gap = archiver.recorder.gap().is_some();
+        if std::mem::replace(&mut had_gap, has_gap) && !has_gap {
+            tracing::info!("the new backup makes up for the gap in the log archive");
+        }
         if has_failed {
             // The file's contents are unknown now.
             archiver.dir.end_file();
@@ -144,6 +148,7 @@ impl Archiver {
         let is_first = self.progress.is_none();
         let progress = match self.progress.clone() {
             Some(progress) if progress.upto == upto && self.dir.has_open_file() => {
+                self.dir.store_gap(self.recorder.gap())?;
                 // Not synced: losing it only makes the archive end earlier.
                 let heartbeat = Seal { upto, wall_ms, ring_version: progress.ring_version, next: Vec::new() };
                 self.dir.append(upto, &heartbeat.encode())?;
@@ -173,6 +178,8 @@ impl Archiver {
 
     /// Appends a seal durably. If a new file is needed, it starts after commit `after`.
     fn write_seal(&mut self, after: CommitTs, progress: ArchiveProgress, wall_ms: u64) -> Result<()> {
+        // After this seal, nothing else would show the next open that there is a gap.
+        self.dir.store_gap(self.recorder.gap())?;
         // Sync the records first, so that no crash leaves a valid seal after torn records.
         self.dir.sync()?;
         let seal =
@@ -206,6 +213,11 @@ impl Archiver {
     /// it starts anew.
     fn find_progress(&mut self, now: CommitTs) -> Result<ArchiveProgress> {
         let (record, ends) = (self.client.root().record(), self.log_ends());
+        if let Some(gap) = self.dir.gaps()?.into_iter().max_by_key(|gap| gap.upto)
+            && self.recorder.gap().is_none()
+        {
+            self.report_gap(gap);
+        }
         Ok(match (self.dir.last_seal()?, self.progress_before_replace.clone()) {
             (Some(seal), _) if seal.ring_version == record.ring_version && seal.next.len() == ends.len() => {
                 if seal.next.iter().zip(&ends).any(|(next, end)| next > end) {
@@ -254,7 +266,10 @@ impl Archiver {
     }
 
     fn report_gap(&self, gap: ArchiveGap) {
-        tracing::error!(after = gap.after.0, upto = gap.upto.0, "{gap}");
+        // Each attempt finds the gap again while the archive cannot be written.
+        if self.recorder.gap().is_none_or(|known| known.after != gap.after) {
+            tracing::error!(name: "fault starts", after = gap.after.0, upto = gap.upto.0, "{gap}");
+        }
         self.recorder.gap_found(gap);
     }
 

@@ -45,8 +45,7 @@ pub struct ArchiveStats {
     pub lag_ms: u64,
     /// The last write failed. It is retried every second.
     pub is_failing: bool,
-    /// The last gap found since the database was opened. It is cleared by a backup made after the
-    /// gap.
+    /// The latest gap. Only a later backup, made while the archive is kept, clears it.
     pub gap: Option<ArchiveGap>,
 }
 
@@ -83,6 +82,10 @@ impl StatsRecorder {
         let is_open = |gap: &ArchiveGap| stats.last.is_none_or(|backup| backup.at < gap.upto);
         let archive = stats.archive.map(|archive| ArchiveStats { lag_ms, gap: archive.gap.filter(is_open), ..archive });
         BackupStats { archive, ..stats }
+    }
+
+    pub fn gap(&self) -> Option<ArchiveGap> {
+        self.stats(0).archive?.gap
     }
 
     pub fn backup_ended(&self, report: Option<BackupReport>, wall_ms: u64) {

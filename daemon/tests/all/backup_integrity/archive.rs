@@ -150,6 +150,10 @@ fn a_gap_is_in_the_report_and_the_stats_until_the_next_backup() {
     assert!(engine.report().to_string().contains("gap") && gap(&engine).is_some(), "{}", engine.report());
     let (status, stderr) = expect_failure(&home.run("restore", &["image", "new"], &["--log", text(&archive)]));
     assert!(status == 2 && stderr.contains("were not archived"), "{stderr}");
+    let found = gap(&engine);
+    engine.close().unwrap();
+    let engine = open(Some(archive.clone()));
+    assert_eq!((engine.report().archive_gap, gap(&engine)), (found, found));
     engine.backup(home.path("image")).unwrap();
     assert_eq!(gap(&engine), None);
     engine.close().unwrap();
