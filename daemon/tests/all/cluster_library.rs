@@ -39,7 +39,7 @@ fn number(value: Option<Value>) -> i64 {
     value.map_or(0, |value| parse_integer(&value.bytes).unwrap())
 }
 
-fn incr(key: &str, by: i64, keyspace: Keyspace) -> Write<'_> {
+pub fn incr(key: &str, by: i64, keyspace: Keyspace) -> Write<'_> {
     Write::Update { keyspace, key: key.as_bytes(), update: Update::Incr { by, expiry: Expiry::NEVER }, session: None }
 }
 

@@ -3,13 +3,16 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use corering_connect::Connection;
+use corering_engine::Keyspace;
 use corering_proof::disk::{DiskSpec, SmallDisk};
 
 use crate::cluster_groups::{TAGS, admin, expect, grow};
+use crate::cluster_library::incr;
 use crate::common::cluster::Cluster;
 use crate::common::{Client, until};
 use crate::encryption::{leaks, new_key};
-use crate::group_operations::{await_status, first_node, join, set_random, tool};
+use crate::group_operations::{await_status, first_node, join, metric, set_random, tool};
 
 fn back_up(cluster: &Cluster, name: &str) -> PathBuf {
     let dir = cluster.dir(0).with_file_name(name);
@@ -187,8 +190,20 @@ fn prepared_transactions_come_back_in_one_database_and_in_a_cluster() {
         let steps = format!("TX.SET {id} {one} 1 => OK\nTX.DEL {id} {other} => 1\nTX.CALL {id} MQ.SEND {name} x => OK");
         expect(&mut client, &format!("{steps}\nTX.PREPARE {id} {name} => OK"));
     }
+    assert_eq!(metric(&old, "prepared_transactions"), 2.0);
+    // A library's transaction has its outcome in the group of its first key.
+    let db = Connection::connect(&format!("corering://127.0.0.1:{}", old.port(0)), Default::default()).unwrap();
+    let ended = TAGS.map(|tag| format!("ended-{tag}"));
+    for (name, tag) in ended.iter().zip(TAGS.iter().rev()) {
+        let tx = db.begin(Default::default()).unwrap();
+        tx.write(incr(&format!("{{{tag}}}n"), 1, Keyspace::DEFAULT)).unwrap();
+        tx.prepare(name).wait().unwrap();
+        db.commit_prepared(name).wait().unwrap();
+        expect(&mut client, &format!("TX.ROLLBACKPREPARED {name} => WRONGSTATE…"));
+    }
     let (backup, mut new) = (back_up(&old, "backup"), new_cluster(&[]));
     tool(0, &["check"], &[&backup]);
+    assert!(tool(1, &["check"], &[&backup.join("00000")]).contains("one group's part"));
     let alone = backup.with_file_name("alone");
     let token = tokens(&old, "lock")[0] + (1 << 42);
     let above = ["--tokens-above", &token.to_string()];
@@ -200,6 +215,7 @@ fn prepared_transactions_come_back_in_one_database_and_in_a_cluster() {
     let server = crate::common::Server::start_in(&alone, &[]);
     for mut client in [server.client(), Client::connect(new.port(0))] {
         assert_eq!(client.cmd("TX.PREPARED").as_array().unwrap().len(), 2);
+        ended.iter().for_each(|name| expect(&mut client, &format!("TX.ROLLBACKPREPARED {name} => WRONGSTATE…")));
         client.integer("TX.COMMITPREPARED first");
         expect(&mut client, "TX.ROLLBACKPREPARED second => 1\nMGET a b c d => 1 Null 0 0\nMQ.LIST => first");
         client.cmd("SESSION.OPEN");

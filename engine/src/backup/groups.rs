@@ -265,6 +265,11 @@ pub(crate) fn is_cluster_backup(names: &[String]) -> bool {
             && names.iter().all(|name| name != BACKUP_ROOT_FILE && name != SUPERBLOCK_FILE)
 }
 
+/// Whether a directory with these entries is one of those in a backup of several groups.
+pub(crate) fn is_backup_of_one_group(names: &[String]) -> bool {
+    names.iter().any(|name| BackupId::of_file(BACKUP_ROOT_FILE, name).is_some())
+}
+
 /// Whether a directory holds the files that a backup of several groups writes, or those of one of its
 /// groups. Unlike [`is_cluster_backup`], it does not go by the names of directories alone.
 pub(super) fn has_group_backups(fs: &Arc<dyn Fs>) -> Result<bool> {

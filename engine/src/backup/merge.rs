@@ -35,7 +35,7 @@ use super::prepared_parts::PreparedParts;
 use super::restore::{begin_restore, finish_restore, restored_env};
 use super::{RestoreReport, TableCopier, backup_table_path, open_backup_table, restored_superblock};
 use crate::encryption::copy_keyring;
-use crate::prepared::record::PREPARED;
+use crate::prepared::record::{PREPARED, PREPARED_OUTCOMES};
 use crate::shard::recover::{ShardEnv, create_shard};
 
 pub(super) async fn restore(
@@ -89,7 +89,7 @@ pub(crate) async fn merge_groups(
     copy_keyring(source, &fs)?;
     let mut parts = PreparedParts::default();
     for (group, shard) in groups.iter().flat_map(|group| (0..superblock.shards).map(move |at| (group, ShardId(at)))) {
-        parts.collect(&sources_of(&open_tables(source, group, shard)?))?;
+        parts.collect(&sources_of(&open_tables(source, group, shard)?), group.slots, group.image.wall_ms)?;
     }
     let prepared = parts.join()?;
     let (mut manifests, mut next_file) = (Vec::new(), 1);
@@ -108,7 +108,7 @@ pub(crate) async fn merge_groups(
         };
         let earlier_gaps = merged.gaps.len();
         for group in groups {
-            copy_own_keys(copier, source, group, &env, &mut manifest, &mut merged).await?;
+            copy_own_keys(copier, source, group, &parts, &env, &mut manifest, &mut merged).await?;
         }
         add_prepared(copier, &prepared, &env, &mut manifest).await?;
         if keeps_gaps {
@@ -165,6 +165,7 @@ async fn copy_own_keys(
     copier: &TableCopier,
     source: &Arc<dyn Fs>,
     group: &GroupBackup,
+    prepared: &PreparedParts,
     env: &ShardEnv,
     manifest: &mut Manifest,
     merged: &mut Merged,
@@ -175,6 +176,7 @@ async fn copy_own_keys(
         is_stored_on(&ring, shard, keyspace, key)
             && match keyspace {
                 PREPARED => false,
+                PREPARED_OUTCOMES => prepared.takes_outcome(key, group.slots),
                 COMMIT_OUTCOMES => {
                     *merged.outcomes.borrow_mut().entry(key.to_vec()).or_insert(group.slots) == group.slots
                 }
