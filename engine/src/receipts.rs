@@ -177,7 +177,7 @@ impl Client {
     /// `since_ms`, by the clock that expires keys.
     pub async fn outcomes(&self, batch: BatchId, len: u16, since_ms: u64) -> Result<Vec<Outcome>> {
         if !planted(Canary::ReadReceiptsTooEarly) {
-            self.await_commits_in_flight().await?;
+            self.fence().await?;
         }
         let mut outcomes = vec![Outcome::NotApplied; len.into()];
         for tag in self.receipt_tags() {

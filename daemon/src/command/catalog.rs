@@ -120,9 +120,7 @@ pub async fn change_local_users<T>(
     change: impl FnOnce(&mut Users) -> Result<T, CommandError>,
 ) -> Result<T, CommandError> {
     let changed = session.shared().change_users(change)?;
-    for pause in session.shared().pauses_for_earlier_requests() {
-        session.thread().executor.sleep(pause).await;
-    }
+    session.sleep_each(session.shared().pauses_for_earlier_requests()).await;
     Ok(changed)
 }
 

@@ -226,6 +226,12 @@ impl Session {
         self.server.executor.sleep(time).await;
     }
 
+    pub async fn sleep_each(&self, pauses: impl Iterator<Item = Duration>) {
+        for pause in pauses {
+            self.sleep(pause).await;
+        }
+    }
+
     /// A future that completes after `time`, or never for `None`.
     pub fn timer(&self, time: Option<Duration>) -> LocalFuture<'static, ()> {
         time.map_or_else(

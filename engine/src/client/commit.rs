@@ -26,7 +26,7 @@ use crate::shard::cross_shard::{CrossShardOp, CrossShardProgram, ReadScope};
 use crate::shard::deferred::Deferred;
 use crate::shard::dropped_keyspaces::DroppedKeyspaces;
 use crate::shard::tx::TxWrite;
-use crate::shard::{Request, Tx, UpdateResult};
+use crate::shard::{Tx, UpdateResult};
 
 /// The random backoff of [`Client::transact`] is below a bound that starts here and doubles with
 /// each attempt, up to `BACKOFF_MAX`.
@@ -374,7 +374,7 @@ impl Client {
     /// [`TransactionOptions::remember`] has passed.
     pub fn fate(&self, id: TransactionId) -> Pending<Fate> {
         let client = self.clone();
-        self.await_commits_in_flight().then(move |()| {
+        self.fence().then(move |()| {
             for tag in 0..TAGS {
                 if let Some(outcome) = client.get(COMMIT_OUTCOMES, &outcome_key(tag, id.0))? {
                     return Ok(Fate::Committed(outcome.version));
@@ -385,10 +385,6 @@ impl Client {
                 None => Ok(Fate::NotCommitted),
             }
         })
-    }
-
-    pub(crate) fn await_commits_in_flight(&self) -> Pending<()> {
-        self.on_every_shard(|reply| Request::Fence { reply })
     }
 
     pub(crate) fn receipt_tags(&self) -> impl Iterator<Item = &crate::receipts::Tag> {

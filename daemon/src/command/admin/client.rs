@@ -334,9 +334,7 @@ async fn kill_others(session: &Session, mut clients: Vec<Arc<ClientInfo>>) -> us
         clients.retain(|client| session.registry().is_registered(client.id));
         !clients.is_empty()
     });
-    for pause in pauses {
-        session.sleep(pause).await;
-    }
+    session.sleep_each(pauses).await;
     count
 }
 

@@ -18,9 +18,7 @@ pub fn pause<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<
     Box::pin(async move {
         start_pause(session, request)?;
         session.shared().shards().for_each(|thread| session.shared().request_fence(thread));
-        for pause in session.shared().pauses_for_earlier_requests() {
-            session.sleep(pause).await;
-        }
+        session.sleep_each(session.shared().pauses_for_earlier_requests()).await;
         session.reply().ok();
         Ok(())
     })
