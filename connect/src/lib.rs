@@ -17,6 +17,8 @@
 
 #![deny(unsafe_code)]
 
+#[doc(hidden)]
+pub mod backup_arrival;
 mod client;
 #[doc(hidden)]
 pub mod der;
@@ -33,6 +35,7 @@ pub mod service;
 mod shared;
 #[doc(hidden)]
 pub mod signals;
+mod socket_rights;
 pub mod stats;
 pub mod status;
 #[doc(hidden)]

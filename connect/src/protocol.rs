@@ -25,11 +25,15 @@ pub const UNSYNCED_NOTICE: u64 = u64::MAX - 2;
 pub const ARCHIVE_NOTICE: u64 = u64::MAX - 3;
 /// The same, without content, from an owner that lacks `verify_reads`.
 pub const UNVERIFIED_NOTICE: u64 = u64::MAX - 4;
+/// The same for the id of an owner's database, and the digest of its encryption key.
+pub const IDENTITY_NOTICE: u64 = u64::MAX - 5;
 /// Follows the [`Hello`] of a process that has opened a shared directory with `skip_damaged_blocks`.
 pub const SKIPS_DAMAGE: u8 = 1;
 /// The id of the reply to [`Hello`] from a server that resolves relative expiries. Earlier releases send
 /// 1, and ignore that id.
 pub const RESOLVES_TTLS: u64 = 2;
+/// The id of that reply if an [`IDENTITY_NOTICE`] follows it at once.
+pub const NAMES_IDENTITY: u64 = 3;
 /// A wait without a limit.
 pub const FOREVER: u64 = u64::MAX;
 /// A page of a cursor, watch or load ends once it has this size.

@@ -7,16 +7,18 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use aws_lc_rs::hmac;
 use futures_lite::future::{self, or};
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{FlockOperation, XattrFlags, fgetxattr, flock, lsetxattr};
+use rustix::fs::{FlockOperation, flock};
 
 use crate::Result;
 use crate::engine::layout::SHARED_FILE;
@@ -24,13 +26,13 @@ use crate::engine::runtime::net::{BoundSocket, Stream};
 use crate::engine::runtime::{Executor, LocalFuture, TaskClass};
 use crate::engine::{self, Client, Durability, Engine, Local, Messages, Options, ShardId};
 use crate::handover::{Activity, Handover};
-use crate::protocol::{ARCHIVE_NOTICE, UNVERIFIED_NOTICE};
+use crate::protocol::{ARCHIVE_NOTICE, IDENTITY_NOTICE, UNVERIFIED_NOTICE};
 use crate::server::{self, Clients, Host, HostKind, ObjectAdmission};
 use crate::signals::without_signals;
+use crate::socket_rights::SocketRights;
 
 const BACKLOG: u32 = 1024;
-const ACL_ATTRIBUTE: &str = "system.posix_acl_access";
-const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+const RIGHTS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct Directory(File);
@@ -59,23 +61,16 @@ impl Directory {
             .is_ok()
     }
 
-    fn bind(&self) -> io::Result<BoundSocket> {
-        let (path, dir) = (self.socket_path(), self.0.metadata()?);
-        let bound = BoundSocket::unix_replacing(&path, 0o600, BACKLOG)?;
-        let chown = |user| std::os::unix::fs::lchown(&path, user, Some(dir.gid()));
-        let has_group = chown(Some(dir.uid())).or_else(|_| chown(None)).is_ok();
-        let mut buffer = vec![0; ATTRIBUTE_BYTES_MAX];
-        let acl = fgetxattr(&self.0, ACL_ATTRIBUTE, &mut buffer[..]).ok().map(|len| &buffer[..len]);
-        if has_group && acl.is_some_and(|acl| lsetxattr(&path, ACL_ATTRIBUTE, acl, XattrFlags::empty()).is_ok()) {
-            return Ok(bound);
-        }
-        // With an ACL, the group's bits are its mask, and not the group's rights.
-        let writers = dir.mode() & if has_group && acl.is_none() { 0o022 } else { 0o002 };
-        if writers != 0 {
-            fs::set_permissions(&path, fs::Permissions::from_mode(0o600 | writers))?;
-        }
-        Ok(bound)
+    fn bind(&self) -> io::Result<(BoundSocket, SocketRights)> {
+        let bound = BoundSocket::unix_replacing(&self.socket_path(), 0o600, BACKLOG)?;
+        Ok((bound, SocketRights::new(self.0.try_clone()?, &self.socket_path())?))
     }
+}
+
+/// Tells whether two processes have the same key, and reveals nothing else about it. Empty without a key.
+pub(crate) fn key_digest(options: &Options) -> Vec<u8> {
+    let sign = |key: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), b"shared directory").as_ref().to_vec();
+    options.encryption_key.as_ref().map(|key| sign(key.expose())).unwrap_or_default()
 }
 
 /// The path of the log archive in the form in which processes compare it, or nothing. It need not exist yet.
@@ -101,21 +96,24 @@ impl Owner {
     /// Opens the engine and serves it. Fails with `LOCKED` if another process was faster.
     pub fn start(path: &Path, options: Options, messages: &Messages) -> Result<Owner> {
         let engine = without_signals(|| Engine::open_with_messages(path, options.clone(), messages))?;
-        let mut notices = vec![(ARCHIVE_NOTICE, archive_name(&options))];
+        let identity = [&engine.client().database_id().to_le_bytes()[..], &key_digest(&options)].concat();
+        let mut notices = vec![(IDENTITY_NOTICE, identity), (ARCHIVE_NOTICE, archive_name(&options))];
         notices.extend((!options.verify_reads).then(|| (UNVERIFIED_NOTICE, Vec::new())));
         let failed = |error| engine::Error::io("listen on", path.join(SHARED_FILE), error);
         let dir = Directory::open(path).map_err(failed)?;
         crate::transient_sessions::end_abandoned(path, &engine.client());
-        let bound = dir.bind().map_err(failed)?;
+        let (bound, rights) = dir.bind().map_err(failed)?;
+        let rights = Arc::new(Mutex::new(rights));
         let (clients, handover) = (Arc::new(Clients::default()), Arc::new(Handover::default()));
         let sockets = (0..engine.shard_count()).map(|_| bound.try_clone()).collect::<io::Result<Vec<_>>>();
         for (shard, socket) in (0..).zip(sockets.map_err(failed)?) {
             let (served, clients, handover) = (engine.clone(), Arc::clone(&clients), Arc::clone(&handover));
-            let notices = notices.clone();
+            let (rights, notices) = (Arc::clone(&rights), notices.clone());
             engine.spawn_on(ShardId(shard), move |local| {
-                Box::pin(accept(local, socket, served, clients, handover, notices))
+                Box::pin(accept(local, socket, rights, served, clients, handover, notices))
             })?;
         }
+        engine.spawn_on(ShardId(0), move |local| Box::pin(follow_rights(local.executor, rights)))?;
         Ok(Owner { client: engine.client(), engine, dir, handover })
     }
 
@@ -127,9 +125,18 @@ impl Owner {
     }
 }
 
+/// A user who has just got the right to connect cannot make [`accept`] look.
+async fn follow_rights(executor: Rc<dyn Executor>, rights: Arc<Mutex<SocketRights>>) {
+    loop {
+        executor.sleep(RIGHTS_CHECK_INTERVAL).await;
+        rights.lock().refresh();
+    }
+}
+
 async fn accept(
     Local { executor, client, .. }: Local,
     socket: BoundSocket,
+    rights: Arc<Mutex<SocketRights>>,
     engine: Engine,
     clients: Arc<Clients>,
     handover: Arc<Handover>,
@@ -142,6 +149,9 @@ async fn accept(
             executor.sleep(Duration::from_millis(100)).await;
             continue;
         };
+        if !rights.lock().admits() {
+            continue;
+        }
         let (activity, handover) = (handover.add_connection(), Arc::clone(&handover));
         let (durability, notices) = (client.default_durability(), notices.clone());
         let peer = Rc::new(Peer { stream, durability, notices, handover, activity });

@@ -19,9 +19,14 @@ pub fn require(what: &str, dir: &Path) -> Result<(), Failure> {
     Err(Failure::usage(format!("{what} {} {problem}", dir.display())))
 }
 
+pub fn is_backup_of_groups(dir: &Path) -> bool {
+    ["root", "00000"].iter().all(|group| dir.join(group).join("unfinished").is_dir())
+}
+
 pub fn is_backup(dir: &Path) -> bool {
-    let is_of_groups = ["root", "00000"].iter().all(|group| dir.join(group).join("unfinished").is_dir());
-    (is_of_groups || dir.join("image").is_file() && dir.join("tables").is_dir()) && !dir.join(SUPERBLOCK_FILE).exists()
+    (is_backup_of_groups(dir)
+        || dir.join(corering_engine::layout::BACKUP_ROOT_FILE).is_file() && dir.join("tables").is_dir())
+        && !dir.join(SUPERBLOCK_FILE).exists()
 }
 
 /// Fails if `dir`, which should be a database, is a backup.

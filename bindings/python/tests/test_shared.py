@@ -371,3 +371,32 @@ def test_the_socket_has_the_acl_of_its_directory(tmp_path):
         pytest.skip("this file system has no ACLs")
     with corering.open(tmp_path, shared=True, **SMALL):
         assert os.getxattr(tmp_path / "shared", "system.posix_acl_access") == acl
+
+
+def test_the_socket_follows_the_rights_of_its_directory(tmp_path):
+    def mode():
+        return (tmp_path / "shared").stat().st_mode & 0o777
+
+    tmp_path.chmod(0o770)
+    with corering.open(tmp_path, shared=True, **SMALL) as owner:
+        assert mode() == 0o620
+        tmp_path.chmod(0o750)
+        with corering.open(tmp_path, shared=True, **SMALL) as guest:
+            assert mode() == 0o600
+            guest[b"k"] = b"v"
+        assert owner[b"k"] == b"v"
+        tmp_path.chmod(0o777)
+        deadline = time.monotonic() + 30
+        while mode() != 0o622:
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+
+
+def test_the_key_is_checked_for_a_process_that_cannot_read_the_keyring(tmp_path):
+    with corering.open(tmp_path, shared=True, encryption_key=b"k" * 32, **SMALL):
+        # Root could read any file, but it cannot read a directory.
+        (tmp_path / "keyring").unlink()
+        (tmp_path / "keyring").mkdir()
+        with pytest.raises(corering.WrongKeyError, match="another key"):
+            corering.open(tmp_path, shared=True, encryption_key=b"x" * 32, **SMALL)
+        corering.open(tmp_path, shared=True, encryption_key=b"k" * 32, **SMALL).close()

@@ -19,7 +19,7 @@ use super::{lock, random};
 use crate::engine::runtime::host::InUse;
 use crate::engine::wire::Wire;
 use crate::engine::{Messages, Options};
-use crate::protocol::{Hello, ReplyFrame, VERSION, Welcome, write_frame};
+use crate::protocol::{Hello, NAMES_IDENTITY, ReplyFrame, VERSION, Welcome, write_frame};
 use crate::shared::{Directory, Owner};
 use crate::status::corering_status::*;
 use crate::transient_sessions::SessionList;
@@ -375,6 +375,10 @@ impl Dialer {
                         format!("the owner of {} does not answer; its process id is in the file LOCK", path.display());
                     Err(Error::new(CORERING_ERROR_LOCKED, message))
                 }
+                // The owner is closing, or the directory's rights have changed.
+                Err(error) if error.status == CORERING_ERROR_DISCONNECTED => {
+                    Err(Error { status: CORERING_ERROR_LOCKED, ..error })
+                }
                 greeted => greeted,
             }
         };
@@ -435,7 +439,12 @@ impl Dialer {
         });
         let (welcome, wall_ms, id) = link.exchange(deadline, |input| {
             let Some(reply) = ReplyFrame::take(input)? else { return Ok(None) };
-            Ok(Some((Welcome::from_wire(reply.result?).ok_or_else(Error::malformed)?, reply.wall_ms, reply.id)))
+            let welcome = Welcome::from_wire(reply.result?).ok_or_else(Error::malformed)?;
+            if let (NAMES_IDENTITY, Target::Directory { path, options, .. }) = (reply.id, &self.target) {
+                let Some(notice) = ReplyFrame::take(input)? else { return Ok(None) };
+                self.identity.check_owner(path, options.as_ref(), notice.result?)?;
+            }
+            Ok(Some((welcome, reply.wall_ms, reply.id)))
         })?;
         link.resolves_ttls = id >= crate::protocol::RESOLVES_TTLS;
         Ok(Dialed { link, welcome, wall_ms })

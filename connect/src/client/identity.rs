@@ -8,8 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::engine::encryption::KeyMismatch;
 use crate::engine::{self, CommitTs, Options};
 use crate::protocol::{CLUSTER_ID, DATABASE_ID, RECOVERED, RUN_ID, START};
+use crate::shared::key_digest;
 use crate::status::corering_status::*;
 use crate::{Error, Result};
 
@@ -106,14 +108,30 @@ impl Identity {
         self.directory.get().map(PathBuf::as_path)
     }
 
+    /// Like [`Identity::check_directory`], by what the owner has said. That needs no right to read its files.
+    pub fn check_owner(&self, path: &Path, options: Option<&Options>, notice: &[u8]) -> Result<()> {
+        let (id, key) = notice.split_first_chunk().ok_or_else(Error::malformed)?;
+        let mismatch = match options.map(key_digest) {
+            Some(own) if own != key && own.is_empty() => KeyMismatch::Missing,
+            Some(own) if own != key && key.is_empty() => KeyMismatch::NotEncrypted,
+            Some(own) if own != key => KeyMismatch::Wrong,
+            Some(_) | None => return self.check_database(path, u64::from_le_bytes(*id)),
+        };
+        Err(mismatch.error(path).into())
+    }
+
+    fn check_database(&self, path: &Path, id: u64) -> Result<()> {
+        if *self.database.get_or_init(|| id) == id { Ok(()) } else { Err(foreign(path.display())) }
+    }
+
     /// Checks the database in a shared directory, and that the key of `options` is its key.
     pub fn check_directory(&self, path: &Path, options: &Options) -> Result<()> {
         match engine::encryption::database_id(path, options.encryption_key.as_ref()) {
-            Ok(Some(id)) if *self.database.get_or_init(|| id) != id => return Err(foreign(path.display())),
+            Ok(Some(id)) => self.check_database(path, id)?,
             Ok(None) => return Err(Error::invalid(format!("the database in {} was deleted", path.display()))),
             Err(error) if error.is_wrong_key() => return Err(error.into()),
             // A process may use the owner's socket without the right to read its files.
-            Ok(Some(_)) | Err(_) => {}
+            Err(_) => {}
         }
         self.directory.get_or_init(|| path.canonicalize().unwrap_or_else(|_| path.to_owned()));
         Ok(())

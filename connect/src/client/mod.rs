@@ -206,7 +206,10 @@ impl Connection {
 
     /// Has the owner write a backup. Only for a shared directory.
     pub fn backup(&self, dest: &Path, options: BackupOptions) -> Result<Backup> {
-        self.on_directory(DirectoryOp::Backup { dest: absolute(dest)?.as_os_str().as_bytes(), options })
+        let dest = absolute(dest)?;
+        let arrival = crate::backup_arrival::Arrival::expect(&dest);
+        let backup = self.on_directory(DirectoryOp::Backup { dest: dest.as_os_str().as_bytes(), options })?;
+        arrival.check(|warning| self.channel.dialer.messages.warn(warning)).map(|()| backup)
     }
 }
 

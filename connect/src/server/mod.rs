@@ -37,7 +37,9 @@ use crate::engine::replication::ReadLevel;
 use crate::engine::runtime::{Executor, LocalFuture};
 use crate::engine::wire::Wire;
 use crate::engine::{Client, Durability, Engine, KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
-use crate::protocol::{FRAME_BYTES_MAX, Hello, NODES_NOTICE, SKIPS_DAMAGE, VERSION, Welcome, take_frame};
+use crate::protocol::{
+    FRAME_BYTES_MAX, Hello, NAMES_IDENTITY, NODES_NOTICE, RESOLVES_TTLS, SKIPS_DAMAGE, VERSION, Welcome, take_frame,
+};
 use crate::status::corering_status::*;
 use crate::{Error, Result};
 
@@ -129,7 +131,7 @@ pub trait Host {
         None
     }
 
-    /// The ids and contents of notices about options in which a client may differ.
+    /// The ids and contents of notices about what a client may expect to be different. An owner's identity is first.
     fn option_notices(&self) -> Vec<(u64, Vec<u8>)> {
         Vec::new()
     }
@@ -232,7 +234,8 @@ pub fn serve<'a>(
                 durability: session.level(None)?,
                 request_bytes_max: session.host.request_bytes_max().min(FRAME_BYTES_MAX),
             };
-            session.reply(crate::protocol::RESOLVES_TTLS, Ok(welcome.to_wire()));
+            let is_owner = session.host.kind() == HostKind::SharedDirectory;
+            session.reply(if is_owner { NAMES_IDENTITY } else { RESOLVES_TTLS }, Ok(welcome.to_wire()));
             for (id, content) in session.host.option_notices() {
                 session.reply(id, Ok(content));
             }

@@ -2,11 +2,11 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use corering_cluster::groups::share::{self, Position};
 use corering_cluster::node_dir::NodeDir;
+use corering_connect::backup_arrival::Arrival;
 use corering_engine::backup::{Backup, GroupImages};
 use corering_engine::encryption::unlock_dir;
 use corering_engine::layout::SUPERBLOCK_FILE;
@@ -119,9 +119,10 @@ pub fn run_backup(matches: &ArgMatches) -> Result<(), Failure> {
     let mut options = BackupOptions::default();
     options.replace_other = matches.get_flag("replace");
     options.skip_damaged_blocks = matches.get_flag("skip-damaged-blocks");
-    let earlier = image_version(&dest);
+    let arrival = Arrival::expect(&dest);
     let report = match backup_via_server(&dir, &dest, options)? {
-        Some(report) => check_arrival(&dest, &earlier).map(|()| report)?,
+        Some(report) if directories::is_backup_of_groups(&dest) => report,
+        Some(report) => arrival.check(exit::warn).map(|()| report).map_err(|error| Failure::usage(error.message))?,
         None => backups::as_json(&backup_offline(&dir, &dest, options, encryption::key(matches)?)?),
     };
     for range in report["lost_keys"].as_array().into_iter().flatten() {
@@ -149,36 +150,6 @@ pub fn run_backup(matches: &ArgMatches) -> Result<(), Failure> {
         number("bytes_shared"),
         number("bytes_copied"),
     ))
-}
-
-/// The content and the modification time of the file that each backup replaces.
-type ImageVersion = std::io::Result<(Vec<u8>, SystemTime)>;
-
-fn image_version(dest: &Path) -> ImageVersion {
-    let image = dest.join("image");
-    Ok((std::fs::read(&image)?, image.metadata()?.modified()?))
-}
-
-/// Fails unless the backup that a server has written is in `dest`, as far as this user may look.
-fn check_arrival(dest: &Path, earlier: &ImageVersion) -> Result<(), Failure> {
-    let is_elsewhere = match image_version(dest) {
-        Ok(version) => earlier.as_ref().is_ok_and(|earlier| *earlier == version),
-        Err(error) => error.kind() == ErrorKind::NotFound && !directories::is_backup(dest),
-    };
-    if !is_elsewhere {
-        return Ok(());
-    }
-    let message = format!(
-        "the backup is not in {}: the server has written it to another directory that it sees at this path, \
-         as in a container or with systemd's PrivateTmp",
-        dest.display()
-    );
-    // A path that does not exist here was meant for the server.
-    if dest.parent().is_some_and(Path::exists) {
-        return Err(Failure::usage(message));
-    }
-    exit::warn(&message);
-    Ok(())
 }
 
 /// Checks that a server could write to the `save-to` and `keep-log` directories. Creates nothing.

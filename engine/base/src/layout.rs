@@ -37,6 +37,8 @@ pub const LOCK_FILE: &str = "LOCK";
 pub const SUPERBLOCK_FILE: &str = "superblock";
 /// Marks a database that is being created. It is removed once the superblock is durable.
 pub const CREATING_FILE: &str = "creating";
+/// The root file of a backup. A directory with this file is not a database.
+pub const BACKUP_ROOT_FILE: &str = "image";
 /// The keys of an encrypted database or backup.
 pub const KEYRING_FILE: &str = "keyring";
 pub const JOURNAL_FILE: &str = "journal";

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
+pub use corering_base::layout::BACKUP_ROOT_FILE;
 use corering_base::layout::{KEYRING_FILE, LOCK_FILE, SUPERBLOCK_FILE, is_file_system_name};
 use corering_format::backup::{BackupRoot, BackupTable, encrypted_root, frame_encrypted_root};
 use corering_format::encrypted_record;
@@ -24,8 +25,6 @@ use super::groups::{BackupId, is_cluster_entry, is_complete_marker};
 use crate::encryption::{has_keyring, read_keyring};
 use crate::shard::recover::sync_dir;
 
-/// The root file of a backup. A directory with this file is not a database.
-pub const BACKUP_ROOT_FILE: &str = "image";
 pub const TABLES: &str = "tables";
 pub const UNFINISHED: &str = "unfinished";
 
