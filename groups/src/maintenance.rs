@@ -18,10 +18,12 @@ use crate::{CallError, CallResult, GroupId, Groups, Leader};
 pub enum Task {
     Flush,
     Compact,
+    /// The writes before the last flush or compaction count as saved. Only for an upgraded cluster.
+    CountAsSaved,
 }
 
 wire_enums! {
-    Task { 0 => Flush, 1 => Compact }
+    Task { 0 => Flush, 1 => Compact, 2 => CountAsSaved }
 }
 
 #[derive(Default)]
@@ -29,6 +31,7 @@ pub(crate) struct Maintenance {
     /// The id of the latest task, and its result once it has one.
     task: Mutex<(u64, Option<CallResult<SlotRange>>)>,
     commands: AtomicU64,
+    flushed_writes: AtomicU64,
     saved_writes: AtomicU64,
     pub must_resign: AtomicBool,
 }
@@ -43,7 +46,7 @@ impl Leader {
         self.maintenance.commands.load(Relaxed)
     }
 
-    /// The engine's count of writes at the start of the last task that succeeded.
+    /// The engine's count of writes at the start of the last save that succeeded.
     pub fn saved_writes(&self) -> u64 {
         self.maintenance.saved_writes.load(Relaxed)
     }
@@ -61,8 +64,13 @@ impl Leader {
             match task {
                 Task::Flush => self.engine.checkpoint_async().await?,
                 Task::Compact => self.engine.compact_async().await?,
+                Task::CountAsSaved => {}
             }
-            self.maintenance.saved_writes.store(writes, Relaxed);
+            let Maintenance { flushed_writes, saved_writes, .. } = &self.maintenance;
+            match task {
+                Task::Flush | Task::Compact => flushed_writes.store(writes, Relaxed),
+                Task::CountAsSaved => saved_writes.store(flushed_writes.load(Relaxed), Relaxed),
+            }
             self.client.slots().ok_or(CallError::Unavailable)
         };
         let result = run.await;

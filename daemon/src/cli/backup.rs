@@ -254,9 +254,11 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
     };
     let (position, dir) = (matches.get_one::<Position>("share"), NodeDir::new(dir, key.clone()));
     let issued = CommitTs(matches.get_one("tokens-above").copied().unwrap_or(0));
+    let mut backup_has_prepared = None;
     let report = match position {
         Some(position) => {
             let images = GroupImages::read(unlock_dir(&backup_dir, key.as_ref())?.fs())?.above(issued);
+            backup_has_prepared = Some(images.has_prepared().unwrap_or(false));
             share::restore(&images, *position, &dir)?
         }
         None => {
@@ -276,7 +278,7 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
             report.lost_ranges
         ));
     }
-    if position.is_none() && has_prepared(&dir, key) {
+    if backup_has_prepared.unwrap_or_else(|| has_prepared(&dir, key)) {
         exit::warn(
             "the database has prepared transactions, which hold their keys until they are decided; TX.PREPARED lists them",
         );

@@ -92,13 +92,14 @@ impl Saves {
                 (SaveKind::Checkpoint, None) => engine.checkpoint(),
                 (SaveKind::Compaction, _) => engine.compact(),
             };
-            let of_groups = |()| cluster.map_or(Ok(()), |cluster| save_groups(&*cluster, what, backup_dir.as_deref()));
+            let of_groups = |()| cluster.as_deref().map_or(Ok(()), |it| save_groups(it, what, backup_dir.as_deref()));
             let result = result.map_err(|error| error.to_string()).and_then(of_groups);
-            saves.finish(
-                what,
-                result.is_ok(),
-                (what == SaveKind::Checkpoint || backup_dir.is_none()).then_some(writes),
-            );
+            let counts = what == SaveKind::Checkpoint || backup_dir.is_none();
+            if let Some(cluster) = cluster.filter(|cluster| counts && result.is_ok() && cluster.is_upgraded()) {
+                // If this fails, INFO only reports too many unsaved writes.
+                let _ = cluster.maintain_groups(Task::CountAsSaved);
+            }
+            saves.finish(what, result.is_ok(), counts.then_some(writes));
             if let Err(error) = &result {
                 tracing::error!(error.message = %error, ?what, "a save failed");
             }

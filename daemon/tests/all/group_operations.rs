@@ -193,6 +193,7 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
         let refusal = corering_engine::Engine::open(&dir, corering_engine::Options::default()).err();
         assert!(refusal.is_some_and(|error| error.to_string().contains("is a backup, not a database")), "{dir:?}");
     }
+    check_unsaved_writes(&mut client, &backup);
     check_interrupted_backups(&backup, &restored);
     tool(0, &["restore"], &[&backup, &restored]);
     let server = Server::start_in(&restored, &[]);
@@ -542,4 +543,19 @@ fn a_change_of_users_or_settings_or_a_kill_succeeds_only_if_every_group_has_it()
     until("the kill is confirmed", || text(&client.cmd(&kill)).starts_with("NOSESSION"));
     until("the change succeeds", || client.cmd("ACL DELUSER u") == Value::Integer(0));
     assert!(Client::connect(cluster.port(2)).cmd("AUTH u word").is_error());
+}
+
+/// Only a backup counts as a save, although a failed one and a compaction also flush.
+fn check_unsaved_writes(client: &mut Client, backup: &Path) {
+    let unsaved = |client: &mut Client| {
+        let info = client.text("INFO persistence");
+        info.lines().find_map(|line| line.strip_prefix("rdb_changes_since_last_save:")).unwrap().parse::<u64>().unwrap()
+    };
+    (0..100).for_each(|_| client.ok("SET a 2"));
+    std::fs::write(backup.join("foreign"), "").unwrap();
+    assert!(client.cmd("SAVE").is_error());
+    assert!(unsaved(client) >= 100);
+    std::fs::remove_file(backup.join("foreign")).unwrap();
+    client.ok("SAVE");
+    assert!(unsaved(client) < 100);
 }

@@ -208,7 +208,8 @@ fn prepared_transactions_come_back_in_one_database_and_in_a_cluster() {
     let token = tokens(&old, "lock")[0] + (1 << 42);
     let above = ["--tokens-above", &token.to_string()];
     assert!(tool(0, &["restore", above[0], above[1]], &[&backup, &alone]).contains("TX.PREPARED"));
-    restore(&backup, "1/1", &new.dir(0), &above);
+    let share = ["restore", "--share", "1/1", above[0], above[1]];
+    assert!(tool(0, &share, &[&backup, &new.dir(0)]).contains("TX.PREPARED"));
     new.start(0, &[]);
     new.invitation("start");
     admin(&new, &["balance"]);

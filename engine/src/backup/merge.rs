@@ -87,10 +87,7 @@ pub(crate) async fn merge_groups(
     };
     let env = restored_env(&**host, &superblock);
     copy_keyring(source, &fs)?;
-    let mut parts = PreparedParts::default();
-    for (group, shard) in groups.iter().flat_map(|group| (0..superblock.shards).map(move |at| (group, ShardId(at)))) {
-        parts.collect(&sources_of(&open_tables(source, group, shard)?), group.slots, group.image.wall_ms)?;
-    }
+    let parts = read_prepared(source, groups)?;
     let prepared = parts.join()?;
     let (mut manifests, mut next_file) = (Vec::new(), 1);
     for shard in (0..superblock.shards).map(ShardId) {
@@ -136,6 +133,16 @@ async fn add_gaps(copier: &TableCopier, gaps: &[Gap], env: &ShardEnv, manifest: 
     let tables = metas.iter().map(|meta| open_table(&*env.fs, &dir, db_id, shard, meta)).collect::<Result<_>>()?;
     manifest.runs.extend(gap_runs(tables).iter().map(Run::metas));
     Ok(())
+}
+
+pub(super) fn read_prepared(source: &Arc<dyn Fs>, groups: &[GroupBackup]) -> Result<PreparedParts> {
+    let mut parts = PreparedParts::default();
+    for group in groups {
+        for shard in (0..group.image.superblock.shards).map(ShardId) {
+            parts.collect(&sources_of(&open_tables(source, group, shard)?), group.slots, group.image.wall_ms)?;
+        }
+    }
+    Ok(parts)
 }
 
 fn open_tables(source: &Arc<dyn Fs>, group: &GroupBackup, shard: ShardId) -> Result<TableSet> {

@@ -56,6 +56,11 @@ impl GroupImages {
         data_groups.map(|group| (group.slots, group.image.tables().map(|table| table.meta.bytes).sum()))
     }
 
+    /// Whether a transaction waits for the decision of an outside coordinator.
+    pub fn has_prepared(&self) -> Result<bool> {
+        Ok(!super::merge::read_prepared(&self.source, &self.groups)?.join()?.is_empty())
+    }
+
     /// Marks the node's directory and gives it the backup's keyring. Returns its lock.
     pub fn begin(&self, node: &Arc<dyn Fs>) -> Result<impl Sized + use<>> {
         let lock = begin_restore(node)?;
