@@ -25,7 +25,7 @@ impl Arrival<'_> {
     }
 
     /// Fails unless a new backup is there, as far as this user may look. Only warns if the path does not
-    /// exist here, because it was then meant for the other process.
+    /// exist here, because it was then meant for the other process. A private `/tmp` is no such place.
     pub fn check(self, warn: impl FnOnce(&str)) -> Result<()> {
         let is_elsewhere = match root_file(self.dest) {
             Ok(file) => self.earlier == Some(file),
@@ -36,7 +36,8 @@ impl Arrival<'_> {
              this path, as in a container or with systemd's PrivateTmp",
             self.dest.display()
         );
-        if is_elsewhere && self.dest.parent().is_some_and(Path::exists) {
+        let is_temporary = ["/tmp", "/var/tmp"].iter().any(|dir| self.dest.starts_with(dir));
+        if is_elsewhere && (is_temporary || self.dest.parent().is_some_and(Path::exists)) {
             return Err(Error::invalid(message));
         } else if is_elsewhere {
             warn(&message);
@@ -61,7 +62,8 @@ mod tests {
             assert!(Arrival::expect(dest).check(never).is_err());
         }
         let mut has_warned = false;
-        Arrival::expect(&dest.join("only/there")).check(|_| has_warned = true).unwrap();
+        assert!(Arrival::expect(Path::new("/var/tmp/no-such-parent/backup")).check(never).is_err());
+        Arrival::expect(Path::new("/only-for-the-server/backup")).check(|_| has_warned = true).unwrap();
         assert!(has_warned);
     }
 }

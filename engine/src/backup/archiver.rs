@@ -241,6 +241,10 @@ impl Archiver {
                 self.report_gap(ArchiveGap { after: CommitTs::ZERO, upto: progress.upto });
                 progress
             }
+            // The archive may have been lost. Even if it is the first, no earlier backup can use it.
+            (None, None) if ends.iter().any(|end| *end > Lsn::ZERO) => {
+                self.leave_gap(CommitTs::ZERO, now, record.ring_version)
+            }
             (None, None) => self.begin_at(now, record.ring_version),
         })
     }

@@ -159,6 +159,10 @@ fn a_gap_is_in_the_report_and_the_stats_until_the_next_backup() {
     engine.close().unwrap();
     expect_success(&home.run("restore", &["image", "new"], &["--log", text(&archive)]));
 
+    let engine = open(Some(home.path("unmounted")));
+    assert!(gap(&engine).is_some());
+    engine.close().unwrap();
+
     // A database that was rolled back to an earlier copy has a different history than its archive.
     home.copy("data", "earlier");
     let engine = open(Some(archive.clone()));
