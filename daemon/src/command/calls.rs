@@ -71,6 +71,7 @@ fn calls<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
         session.reply().simple(&greeting);
         session.send().await;
         let (thread, connection) = (Rc::clone(session.thread()), session.share_connection());
+        connection.skips_requests.set(true);
         let host = Rc::new(Caller {
             user: Arc::clone(session.login().user()),
             login: RefCell::new(session.login().clone()),

@@ -4,7 +4,7 @@
 //! Guards: a change is applied only if its author is still permitted by the latest catalog.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use corering_acl::Users;
 use corering_cluster::catalog::{Catalog, Edits, LEADER_TIMEOUT, LocalChange, Outcome, only_adds_scripts, user_edits};
@@ -14,6 +14,8 @@ use corering_resp::Request;
 
 use super::own_thread::on_own_thread;
 use super::{permissions, table};
+use crate::connection::forwarding::execution::STALL_MIN;
+use crate::connection::registry::ClientFlags;
 use crate::connection::session::Session;
 
 /// Where a change takes effect.
@@ -67,10 +69,18 @@ pub async fn commit_in_root<T>(
         }
         session.refresh_settings();
         let (edits, result) = build(session)?;
-        if catalog.propose(base, edits).await? == Outcome::Applied {
+        if propose(session, catalog, base, edits).await? == Outcome::Applied {
             return Ok(result);
         }
     }
+}
+
+/// Stops trying if the client gives up. The first attempt is made in any case, because an EXEC may have committed its writes.
+pub async fn propose(session: &Session, catalog: &Catalog, base: u64, edits: Edits) -> Result<Outcome, CommandError> {
+    let (client, started) = (Arc::clone(&session.connection().info), Instant::now());
+    let is_given_up = move || client.has(ClientFlags::ABANDONED) && started.elapsed() > STALL_MIN;
+    let outcome = catalog.propose(base, edits, is_given_up).await;
+    outcome.inspect_err(|_| session.connection().skips_requests.set(session.is_abandoned()))
 }
 
 fn lacks_functions(session: &Session) -> bool {

@@ -33,6 +33,10 @@ pub struct Connection {
     pub over_limit_since_ms: Cell<u64>,
     /// The thread-balancing round in which the connection last had a request.
     pub active_round: Cell<u32>,
+    /// At a cluster node: counts the requests and batches that have ended.
+    pub steps: Cell<u32>,
+    /// No further request starts: the client has given up, or has switched to library calls.
+    pub skips_requests: Cell<bool>,
 }
 
 impl Connection {
@@ -45,6 +49,8 @@ impl Connection {
             since_ms: Cell::new(0),
             over_limit_since_ms: Cell::new(0),
             active_round: Cell::new(0),
+            steps: Cell::new(0),
+            skips_requests: Cell::new(false),
         }
     }
 

@@ -48,7 +48,7 @@ impl ClientFlags {
     pub const SLOT_PORT: ClientFlags = ClientFlags(1 << 20);
     /// The client has sent CLIENT ORDER SLOT.
     pub const SLOT_ORDER: ClientFlags = ClientFlags(1 << 21);
-    /// The client has closed its connection while its writes were waiting in the cluster.
+    /// The client has closed its connection while a request was stalled at a cluster node.
     pub const ABANDONED: ClientFlags = ClientFlags(1 << 25);
     /// The client has announced that its SYNC is only for an RDB file.
     pub const WANTS_SNAPSHOT: ClientFlags = ClientFlags(1 << 24);

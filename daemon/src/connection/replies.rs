@@ -174,8 +174,9 @@ impl Session {
         };
         let sent = match future::or(async { Some(sending.as_mut().await) }, stall_timer).await {
             Some(sent) => sent,
+            // Many clients write a whole pipeline before they read a reply, and both sides would deadlock.
             // Boxed, so that an idle connection's future does not include its space.
-            None => Box::pin(self.read_ahead_while(sending)).await,
+            None => Box::pin(self.read_ahead_while(usize::MAX, sending)).await,
         };
         self.connection.set_phase(Phase::Working, 0);
         match sent {
@@ -184,14 +185,13 @@ impl Session {
         }
     }
 
-    /// Many clients write a whole pipeline before they read a reply. So while a send is stalled,
-    /// this keeps reading requests and lets the client finish. Otherwise both sides would deadlock.
-    async fn read_ahead_while<T>(&mut self, mut sending: Pin<&mut impl Future<Output = T>>) -> T {
+    /// Keeps reading up to `bytes_max` of requests during a wait.
+    pub async fn read_ahead_while<T>(&mut self, bytes_max: usize, mut wait: Pin<&mut impl Future<Output = T>>) -> T {
         let connection = Rc::clone(&self.connection);
-        while self.read_ahead.len() < self.limits.stored_request_len {
+        while self.read_ahead.len() < self.limits.stored_request_len.min(bytes_max) {
             let received = async { Err(connection.stream.recv(Vec::with_capacity(STALLED_RECV_BYTES)).await) };
-            match future::or(async { Ok(sending.as_mut().await) }, received).await {
-                Ok(sent) => return sent,
+            match future::or(async { Ok(wait.as_mut().await) }, received).await {
+                Ok(result) => return result,
                 Err((Ok(1..), bytes)) => {
                     self.read_ahead.extend_from_slice(&bytes);
                     // The client is making progress, so restart its timeout.
@@ -201,7 +201,7 @@ impl Session {
                 Err(_) => break,
             }
         }
-        sending.await
+        wait.await
     }
 
     /// Waits until all earlier sends have completed.

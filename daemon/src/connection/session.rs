@@ -265,10 +265,6 @@ impl Session {
         &self.connection.info
     }
 
-    pub fn shared_connection(&self) -> Rc<Connection> {
-        Rc::clone(&self.connection)
-    }
-
     pub fn connection(&self) -> &Connection {
         &self.connection
     }

@@ -1,5 +1,6 @@
 //! A write that waits in a cluster is not tried again once its client has given up (docs/cluster.md).
 
+use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
 use crate::cluster_groups::{expect, grow, three_nodes};
@@ -19,9 +20,11 @@ fn give_up(requests: &[(u16, String)]) {
     let started = Instant::now();
     clients.iter().for_each(Client::shutdown_write);
     for (mut client, (_, request)) in clients.into_iter().zip(requests) {
-        let replies = String::from_utf8(client.read_to_end().unwrap()).unwrap();
-        // The server's own limit is over 10 s.
-        assert!(started.elapsed() < Duration::from_secs(6), "{request}: {replies}");
+        // Unread requests turn the close into a reset.
+        let end = client.read_to_end().map(drop).map_err(|error| error.kind());
+        assert!(matches!(end, Ok(()) | Err(ErrorKind::ConnectionReset)), "{request:.40}: {end:?}");
+        // The server's own limits end at least a second later.
+        assert!(started.elapsed() < Duration::from_secs(3), "{request:.40}");
     }
 }
 
@@ -33,7 +36,17 @@ fn a_node_without_a_leader_drops_them_but_serves_a_half_closed_client() {
     let (port, mut patient) = (cluster.port(survivor), Client::connect(cluster.port(survivor)));
     patient.ok("SET k old");
     [leader, other].into_iter().for_each(|node| cluster.nodes[node].take().unwrap().kill());
-    give_up(&["SET k new", "MULTI\r\nSET k new\r\nEXEC", "PUBLISH channel x"].map(|it| (port, it.to_owned())));
+    let beyond_the_window = "SET k new\r\n".repeat(20_000);
+    let requests = [
+        "SET k new",
+        "MULTI\r\nSET k new\r\nEXEC",
+        "PUBLISH channel x",
+        "DBSIZE\r\nSET k new",
+        "ACL SETUSER late on\r\nSET k new",
+        "MULTI\r\nACL SETUSER late on\r\nCONFIG SET durability none\r\nEXEC",
+        &beyond_the_window,
+    ];
+    give_up(&requests.map(|it| (port, it.to_owned())));
 
     // The node gets the request and the end of the input together.
     let node = cluster.nodes[survivor].as_ref().unwrap();
@@ -46,7 +59,7 @@ fn a_node_without_a_leader_drops_them_but_serves_a_half_closed_client() {
     let reply = patient.reply().unwrap();
     assert!(!reply.is_error() || started.elapsed() > Duration::from_secs(11), "{reply:?}");
     cluster.leader();
-    expect(&mut Client::connect(port), "GET k => old");
+    expect(&mut Client::connect(port), "GET k => old\nACL USERS => default\nCONFIG GET durability => durability sync");
 }
 
 #[test]

@@ -29,7 +29,7 @@ pub fn run(catalog: &Catalog, path: &Path) {
             let edits = catalog.acl_file_edits(&file, FileEvent::Polled);
             if edits.is_empty() {
                 recorded_at = Some(base.rights_version);
-            } else if block_on(catalog.propose(base.version, edits)) == Ok(Outcome::Applied) {
+            } else if block_on(catalog.propose(base.version, edits, || false)) == Ok(Outcome::Applied) {
                 tracing::info!(
                     "the ACL file was edited to match users of the cluster; a restart will not apply those again"
                 );

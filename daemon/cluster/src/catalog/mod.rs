@@ -224,10 +224,16 @@ impl Catalog {
         self.wake_waiters();
     }
 
-    /// Asks the leader to apply edits that were admitted and computed at version `base`.
-    pub async fn propose(&self, base: u64, mut edits: Edits) -> Result<Outcome, CommandError> {
+    /// Asks the leader to apply edits that were admitted and computed at version `base`. They are not sent
+    /// any more once `is_given_up` holds.
+    pub async fn propose(
+        &self,
+        base: u64,
+        mut edits: Edits,
+        is_given_up: impl Fn() -> bool + Send + 'static,
+    ) -> Result<Outcome, CommandError> {
         configured::cancel_overtaken(&self.current(), &mut edits);
-        proposer::submit(&self.jobs, base, edits).await
+        proposer::submit(&self.jobs, base, edits, Box::new(is_given_up)).await
     }
 
     /// The edits that record the content of this node's ACL file, so that the next start does not

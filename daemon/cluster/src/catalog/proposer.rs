@@ -67,12 +67,18 @@ pub(super) struct Job {
     base: u64,
     edits: Edits,
     submitted_at: Instant,
+    is_given_up: Box<dyn Fn() -> bool + Send>,
     reply: oneshot::Sender<Result<Outcome, CommandError>>,
 }
 
-pub(super) async fn submit(jobs: &mpsc::Sender<Job>, base: u64, edits: Edits) -> Result<Outcome, CommandError> {
+pub(super) async fn submit(
+    jobs: &mpsc::Sender<Job>,
+    base: u64,
+    edits: Edits,
+    is_given_up: Box<dyn Fn() -> bool + Send>,
+) -> Result<Outcome, CommandError> {
     let (reply, receiver) = oneshot::channel();
-    jobs.send(Job { base, edits, submitted_at: Instant::now(), reply }).map_err(|_| NOT_APPLIED)?;
+    jobs.send(Job { base, edits, submitted_at: Instant::now(), is_given_up, reply }).map_err(|_| NOT_APPLIED)?;
     receiver.await.unwrap_or(Err(UNKNOWN_OUTCOME))
 }
 
@@ -84,13 +90,17 @@ pub(super) fn run(node: &Node, jobs: &mpsc::Receiver<Job>) {
             lift_abandoned_restrictions(node);
         }
         let job = jobs.recv_timeout(if reported_at.is_some() { MEMBERS_INTERVAL } else { 5 * RETRY_INTERVAL });
-        if let Ok(Job { base, edits, submitted_at, reply }) = job {
+        if let Ok(Job { base, edits, submitted_at, is_given_up, reply }) = job {
             // Time in the queue counts only while the cluster makes no progress.
             let deadline = submitted_at.max(last_success) + LEADER_TIMEOUT;
             // A command follows the restart, so its edits must be computed from that record.
             let result = reported_at.map_or_else(|| report_configuration(node, deadline), Ok).and_then(|at| {
                 reported_at = Some(at);
-                if submitted_at < at { Ok(Outcome::Outdated) } else { propose(node, base, edits, deadline) }
+                if submitted_at < at {
+                    Ok(Outcome::Outdated)
+                } else {
+                    propose(node, base, edits, deadline, &is_given_up)
+                }
             });
             if result.is_ok() {
                 last_success = Instant::now();
@@ -111,7 +121,7 @@ fn report_configuration(node: &Node, deadline: Instant) -> Result<Instant, Comma
         // The copy that the node saved has no records to compare with.
         if let Some(members) = catalog.members().filter(|_| configured::has_records(&base)) {
             let edits = configured::record_start(&base, &members, &catalog.configured_entries());
-            if edits.is_empty() || propose(node, base.version, edits, deadline)? == Outcome::Applied {
+            if edits.is_empty() || propose(node, base.version, edits, deadline, &|| false)? == Outcome::Applied {
                 log_differences(node);
                 return Ok(Instant::now());
             }
@@ -157,19 +167,25 @@ fn lift_abandoned_restrictions(node: &Node) {
 /// The next round repeats a proposal that fails.
 fn propose_in_background(node: &Node, base: u64, edits: Edits) {
     if !edits.is_empty() {
-        let _ = propose(node, base, edits, Instant::now() + MEMBERS_INTERVAL);
+        let _ = propose(node, base, edits, Instant::now() + MEMBERS_INTERVAL, &|| false);
     }
 }
 
-fn propose(node: &Node, base: u64, edits: Edits, deadline: Instant) -> Result<Outcome, CommandError> {
+fn propose(
+    node: &Node,
+    base: u64,
+    edits: Edits,
+    deadline: Instant,
+    is_given_up: &dyn Fn() -> bool,
+) -> Result<Outcome, CommandError> {
     let catalog = &node.catalog;
     if !catalog.admits(base) {
         return Ok(Outcome::Outdated);
     }
     let mut proposal = Proposal { node: 0, id: u64::from_le_bytes(random_bytes()), base, edits };
     let mut may_be_applied = false;
-    while Instant::now() < deadline {
-        match attempt(node, &mut proposal, deadline) {
+    while Instant::now() < deadline && !is_given_up() {
+        match attempt(node, &mut proposal, deadline, is_given_up) {
             Answer::Applied(version) => {
                 catalog.await_version(version, INSTALL_TIMEOUT);
                 return Ok(Outcome::Applied);
@@ -186,12 +202,15 @@ fn propose(node: &Node, base: u64, edits: Edits, deadline: Instant) -> Result<Ou
     Err(if may_be_applied { UNKNOWN_OUTCOME } else { NOT_APPLIED })
 }
 
-fn attempt(node: &Node, proposal: &mut Proposal, deadline: Instant) -> Answer {
+fn attempt(node: &Node, proposal: &mut Proposal, deadline: Instant, is_given_up: &dyn Fn() -> bool) -> Answer {
     if let Some(number) = node.client().and(node.catalog.own_number()) {
         proposal.node = number;
         return leader::handle_proposal(node, proposal);
     }
-    let Ok(mut stream) = follower::connect_to_propose(node) else { return Answer::NotLeader };
+    // Connecting may take as long as the leader is out of reach.
+    let Some(mut stream) = follower::connect_to_propose(node).ok().filter(|_| !is_given_up()) else {
+        return Answer::NotLeader;
+    };
     let reply = write_message(&mut stream, &proposal.to_json())
         .and_then(|()| follower::await_reply(node, &stream, deadline + INSTALL_TIMEOUT))
         .and_then(|()| read_message(&mut stream));

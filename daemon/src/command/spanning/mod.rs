@@ -37,6 +37,7 @@ use super::spec::Flags;
 use super::table::{self, CommandEntry};
 use super::{permissions, run};
 use crate::connection::Session;
+use crate::connection::forwarding::execution::STALL_MIN;
 
 /// After this many conflicts, an attempt first reserves its groups.
 const CONFLICTS_MAX: u32 = 3;
@@ -160,13 +161,15 @@ impl Spanning {
         mut attempt: ScriptAttempt,
         receipt: impl FnOnce(ReceiptOrder) -> Vec<u8>,
     ) -> CommandResult {
+        let started = Instant::now();
         if !self.writes {
             self.txn.validate().await.map_err(command_error)?;
         } else if let Some(decision) = self.txn.prepare().await.map_err(command_error)? {
             session.ctx().add_decision(&mut attempt, &decision.key.clone(), Box::new(move |tx| decision.write(tx)));
         }
         // The groups may have taken long to answer.
-        if permissions::have_changed(session) {
+        let is_given_up = session.is_abandoned() && self.waited + started.elapsed() > STALL_MIN;
+        if is_given_up || permissions::have_changed(session) {
             return Err(CONFLICT);
         }
         session.ctx().commit_script(attempt, receipt).await?.then(|| self.txn.committed()).ok_or(CONFLICT)
@@ -237,7 +240,7 @@ pub async fn commit<T>(
         }
         let now_ms = session.monotonic_ms();
         let is_late = now_ms > *deadline_ms.get_or_insert(now_ms + wait_ms_max(session));
-        if is_late || session.is_attempt_over() || session.is_abandoned() && (error == UNAVAILABLE || met_intent) {
+        if is_late || session.is_attempt_over() || session.is_abandoned() {
             let groups = session.cluster().map(|cluster| cluster.groups()).filter(|_| error == UNAVAILABLE);
             let down = groups.and_then(|groups| used.iter().find(|group| groups.leader_of(**group).is_none()));
             return Err(down.map_or(error, |group| {

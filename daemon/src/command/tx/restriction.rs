@@ -76,7 +76,8 @@ async fn restrict_users(session: &mut Session, queue: &MultiQueue) -> Result<Opt
             return Ok(Some(Restriction::Process));
         };
         let key = catalog.new_restriction_key().ok_or(NOT_A_MEMBER)?;
-        if catalog.propose(base, Edits::from([(Arc::clone(&key.key), Some(lines.into()))])).await? == Outcome::Applied {
+        let edits = Edits::from([(Arc::clone(&key.key), Some(lines.into()))]);
+        if catalog::propose(session, &catalog, base, edits).await? == Outcome::Applied {
             catalog::await_groups(session).await?;
             return Ok(Some(Restriction::Cluster(catalog, key)));
         }
@@ -125,7 +126,7 @@ pub async fn lift(session: &mut Session, restriction: Option<Restriction>) {
         }
         Some(Restriction::Cluster(catalog, key)) => {
             let edits = Edits::from([(Arc::clone(&key.key), None)]);
-            while matches!(catalog.propose(catalog.version(), edits.clone()).await, Ok(Outcome::Outdated)) {}
+            while matches!(catalog.propose(catalog.version(), edits.clone(), || false).await, Ok(Outcome::Outdated)) {}
             let _ = catalog::await_groups(session).await;
         }
     }

@@ -29,6 +29,9 @@ pub const WINDOW_BYTES: u64 = 512 << 10;
 /// How often a blocked command notes that it has had no effect yet.
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
+/// A client that streams requests may end its input during any shorter wait, and still expects them to run.
+pub const STALL_MIN: Duration = Duration::from_millis(200);
+
 /// One client's part of a link, at either end.
 pub struct Channel {
     pub link: Rc<Link>,
@@ -186,7 +189,7 @@ impl Session {
         self.attempt.is_running.then(|| (self.wall_ms(), self.timer(Some(BLOCKED_CHECK_INTERVAL))))
     }
 
-    /// Whether the client has closed its connection while its writes were waiting.
+    /// Whether the client has closed its connection while a request was stalled.
     pub fn is_abandoned(&self) -> bool {
         self.info().has(ClientFlags::ABANDONED)
     }

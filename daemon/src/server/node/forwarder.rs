@@ -6,6 +6,7 @@
 mod gaps;
 mod standing;
 
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -40,6 +41,9 @@ use crate::server::admin::{NO_LEADER, STATUS_WAIT_MAX};
 
 /// How often a command that is blocked in one group reopens the connection's other sessions.
 const OTHERS_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A client's close arrives only after what its kernel has buffered, which is at most 4 MiB by default.
+const READ_AHEAD_BYTES: usize = 8 << 20;
 
 const LACKS_CATALOG: &str =
     "CLUSTERDOWN this node lacks the latest users and settings, and no other node has sent them yet";
@@ -552,7 +556,9 @@ impl Forwarder {
         if self.is_root() && self.thread.leader().is_some() || self.link.uplink().is_some() {
             session.sleep(POLL_INTERVAL).await;
         } else {
-            future::or(session.info().mailbox.notified(), session.sleep(left)).await;
+            let connection = session.share_connection();
+            let changed = pin!(future::or(connection.info.mailbox.notified(), session.timer(Some(left))));
+            session.read_ahead_while(READ_AHEAD_BYTES, changed).await;
         }
         !session.is_abandoned()
     }

@@ -131,8 +131,12 @@ impl NodeConnection {
                 self.router.listeners.show(&self.session);
             }
             self.session.outlives_engine = true;
-            self.run_requests(decoder).await;
-            self.flush().await;
+            let thread = Rc::clone(&self.forwarder.thread);
+            let run = async {
+                self.run_requests(decoder).await;
+                self.flush().await;
+            };
+            future::or(run, abandonment::watch(connection, &thread)).await;
             return;
         }
         // Older releases must not be sent receipts, so the commands cannot be repeated.
@@ -157,36 +161,35 @@ impl NodeConnection {
         self.has_heard_leader = false;
     }
 
+    /// A client that seemed to give up during a request that has then been answered may only have ended its input.
+    #[inline]
+    fn end_step(&mut self) {
+        let connection = self.session.connection();
+        connection.steps.update(|steps| steps.wrapping_add(1));
+        if self.session.is_abandoned() {
+            connection.info.set(ClientFlags::ABANDONED, false);
+            if connection.skips_requests.get() {
+                self.session.close_after_reply();
+            }
+        }
+    }
+
     async fn flush(&mut self) {
         self.replica.release();
         if !self.forwarder.batch.is_empty() {
             // Boxed, so that the future of an idle connection stays small.
-            Box::pin(self.forward()).await;
-            self.has_heard_leader = true;
-            self.replica.on_leader_reply();
-            self.check_lease();
-        }
-    }
-
-    async fn forward(&mut self) {
-        let NodeConnection { session, forwarder, router, is_publishing, .. } = self;
-        let (connection, thread) = (session.shared_connection(), Rc::clone(&forwarder.thread));
-        let has_effects = forwarder.batch.writes_end > 0 || *is_publishing;
-        let forward = async {
-            let unrouted = match thread.node.groups.is_grown() || router.is_observing {
+            let NodeConnection { session, forwarder, router, .. } = self;
+            let unrouted = match forwarder.thread.node.groups.is_grown() || router.is_observing {
                 true => Some(std::mem::take(&mut forwarder.batch)),
-                false => forwarder.flush(session, None).await,
+                false => Box::pin(forwarder.flush(session, None)).await,
             };
             if let Some(batch) = unrouted {
                 Box::pin(router.run(session, forwarder, batch)).await;
             }
-        };
-        let watch = async {
-            if has_effects { abandonment::watch(&connection, &thread).await } else { future::pending().await }
-        };
-        future::or(forward, watch).await;
-        if session.is_abandoned() {
-            connection.info.set(ClientFlags::ABANDONED, false);
+            self.end_step();
+            self.has_heard_leader = true;
+            self.replica.on_leader_reply();
+            self.check_lease();
         }
     }
 
@@ -198,7 +201,10 @@ impl NodeConnection {
                 prefetch_keys(&self.session, decoder);
             }
             match decoder.next(self.session.limits()) {
-                Ok(Decoded::Request(request)) => self.dispatch(request).await,
+                Ok(Decoded::Request(request)) => {
+                    self.dispatch(request).await;
+                    self.end_step();
+                }
                 Ok(Decoded::Incomplete) if self.session.has_read_ahead() => {
                     decoder.feed(&self.session.take_read_ahead());
                     self.on_new_input();

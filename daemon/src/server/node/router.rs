@@ -255,6 +255,7 @@ impl Routing<'_> {
     pub async fn await_map(&mut self) -> CommandResult {
         let waited = self.root.waiting_since.get_or_insert_with(Instant::now).elapsed();
         if waited > self.root.thread.leader_wait() || self.session.is_abandoned() {
+            self.session.connection().skips_requests.set(self.session.is_abandoned());
             return Err(NO_OWNER);
         }
         self.session.sleep(5 * POLL_INTERVAL).await;
