@@ -59,6 +59,9 @@ pub async fn commit_in_root<T>(
     catalog: &Catalog,
     build: impl Fn(&Session) -> Result<(Edits, T), CommandError>,
 ) -> Result<T, CommandError> {
+    // An EXEC may have committed its writes, so its changes get a moment even if its client has given up.
+    let is_due = session.info().is_running("exec") && !session.is_closing();
+    let tries_until = Instant::now() + if is_due { STALL_MIN } else { Duration::ZERO };
     loop {
         let base = catalog.version();
         if !session.refresh_user() || !session.is_authenticated() {
@@ -69,18 +72,27 @@ pub async fn commit_in_root<T>(
         }
         session.refresh_settings();
         let (edits, result) = build(session)?;
-        if propose(session, catalog, base, edits).await? == Outcome::Applied {
+        if propose(session, catalog, base, edits, tries_until).await? == Outcome::Applied {
             return Ok(result);
         }
     }
 }
 
-/// Stops trying if the client gives up. The first attempt is made in any case, because an EXEC may have committed its writes.
-pub async fn propose(session: &Session, catalog: &Catalog, base: u64, edits: Edits) -> Result<Outcome, CommandError> {
-    let (client, started) = (Arc::clone(&session.connection().info), Instant::now());
-    let is_given_up = move || client.has(ClientFlags::ABANDONED) && started.elapsed() > STALL_MIN;
+/// After `tries_until`, it stops trying if the client has given up.
+pub async fn propose(
+    session: &mut Session,
+    catalog: &Catalog,
+    base: u64,
+    edits: Edits,
+    tries_until: Instant,
+) -> Result<Outcome, CommandError> {
+    let client = Arc::clone(&session.connection().info);
+    let is_given_up = move || client.has(ClientFlags::ABANDONED) && Instant::now() >= tries_until;
     let outcome = catalog.propose(base, edits, is_given_up).await;
-    outcome.inspect_err(|_| session.connection().skips_requests.set(session.is_abandoned()))
+    if outcome.is_err() && session.is_abandoned() {
+        session.close_after_reply();
+    }
+    outcome
 }
 
 fn lacks_functions(session: &Session) -> bool {

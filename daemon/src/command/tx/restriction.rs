@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Instant;
 
 use corering_acl::Users;
 use corering_cluster::catalog::{Catalog, Edits, Outcome, RestrictionKey, UNKNOWN_OUTCOME};
@@ -77,9 +78,15 @@ async fn restrict_users(session: &mut Session, queue: &MultiQueue) -> Result<Opt
         };
         let key = catalog.new_restriction_key().ok_or(NOT_A_MEMBER)?;
         let edits = Edits::from([(Arc::clone(&key.key), Some(lines.into()))]);
-        if catalog::propose(session, &catalog, base, edits).await? == Outcome::Applied {
+        if catalog::propose(session, &catalog, base, edits, Instant::now()).await? == Outcome::Applied {
             catalog::await_groups(session).await?;
-            return Ok(Some(Restriction::Cluster(catalog, key)));
+            let restriction = Some(Restriction::Cluster(catalog, key));
+            if session.is_abandoned() {
+                lift(session, restriction).await;
+                session.close_after_reply();
+                return Err(UNCONFIRMED);
+            }
+            return Ok(restriction);
         }
     }
 }
