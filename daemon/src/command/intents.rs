@@ -15,6 +15,7 @@ use super::admin::read_levels::unwrap_read;
 use super::lock::guard;
 use super::spec::{Access, CommandGroup};
 use super::table::{self, CommandEntry};
+use crate::connection::forwarding::execution::HALF_CLOSE_MAX;
 use crate::connection::session::Session;
 
 const WAIT_MS_MAX: u64 = 5000;
@@ -29,15 +30,21 @@ pub fn must_wait(session: &Session, entry: &CommandEntry, request: Request<'_>) 
 /// Returns false if the client disconnected. A follower fails at once, which forwards the read.
 pub async fn wait(session: &mut Session, entry: &CommandEntry, request: Request<'_>) -> Result<bool, CommandError> {
     session.settle().await;
-    let (deadline_ms, mut pause) = (session.monotonic_ms() + WAIT_MS_MAX, POLL_FIRST);
-    let mut intents = session.client().intents();
+    let (started_ms, mut pause) = (session.monotonic_ms(), POLL_FIRST);
+    let (mut intents, mut is_half_closed) = (session.client().intents(), None);
     while is_blocked(&intents, session, entry, request) {
-        if session.shared().is_follower() || session.monotonic_ms() >= deadline_ms {
+        let waited_ms = session.monotonic_ms().saturating_sub(started_ms);
+        if session.shared().is_follower() || waited_ms >= WAIT_MS_MAX {
             return Err(INTENT_CONFLICT.into());
         }
         let mut timer = session.timer(Some(pause));
-        if session.wait_blocked(&mut timer).await.is_none() {
-            return Ok(false);
+        if Duration::from_millis(waited_ms) < HALF_CLOSE_MAX {
+            timer.await;
+        } else {
+            let is_half_closed = *is_half_closed.get_or_insert_with(|| session.is_half_closed());
+            if session.wait_blocked_for(is_half_closed, &mut timer).await.is_none() {
+                return Ok(false);
+            }
         }
         pause = POLL_MAX.min(2 * pause);
         // A listing would starve otherwise. It reads past the prepares that began after it.

@@ -243,7 +243,16 @@ impl Session {
     /// Awaits a slow `result` while watching the peer. Returns `None` if the peer has disconnected,
     /// the connection must close, or the user has lost the permission for the request. The caller
     /// then writes no reply.
-    pub async fn wait_blocked<F: Future + Unpin>(&mut self, result: &mut F) -> Option<F::Output> {
+    pub fn wait_blocked<F: Future + Unpin>(&mut self, result: &mut F) -> impl Future<Output = Option<F::Output>> {
+        self.wait_blocked_for(false, result)
+    }
+
+    /// Like [`Session::wait_blocked`]. For a client that `is_half_closed`, the end of its input is no disconnect.
+    pub async fn wait_blocked_for<F: Future + Unpin>(
+        &mut self,
+        is_half_closed: bool,
+        result: &mut F,
+    ) -> Option<F::Output> {
         let connection = Rc::clone(&self.connection);
         let blocked = &Rc::clone(&self.server).shared.blocked;
         // A client is counted by the node that it is connected to.
@@ -271,7 +280,8 @@ impl Session {
                 break None;
             }
             // Only reading detects a disconnect.
-            let can_read_ahead = self.read_ahead.len() < self.limits.stored_request_len && self.remote.is_none();
+            let can_read_ahead =
+                self.read_ahead.len() < self.limits.stored_request_len && self.remote.is_none() && !is_half_closed;
             // A revocation takes precedence over a result that arrived after it.
             let completed = future::poll_fn(|context| {
                 if !was_revoked && connection.info.rights.is_wait_revoked() {

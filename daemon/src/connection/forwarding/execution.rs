@@ -31,6 +31,8 @@ const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A client that streams requests may end its input during any shorter wait, and still expects them to run.
 pub const STALL_MIN: Duration = Duration::from_millis(200);
+/// A client that ends its input this soon after a request is half-closed: it still waits for the reply.
+pub const HALF_CLOSE_MAX: Duration = Duration::from_millis(20);
 
 /// One client's part of a link, at either end.
 pub struct Channel {
@@ -192,6 +194,11 @@ impl Session {
     /// Whether the client has closed its connection while a request was stalled.
     pub fn is_abandoned(&self) -> bool {
         self.info().has(ClientFlags::ABANDONED)
+    }
+
+    /// At the start of a wait: whether the client has ended its input, and not because of an earlier wait.
+    pub fn is_half_closed(&self) -> bool {
+        !self.is_abandoned() && self.connection().stream.has_input_ended()
     }
 
     /// Whether the running attempt can no longer be completed here.

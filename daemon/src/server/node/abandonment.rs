@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use futures_lite::future;
 
 use super::thread::NodeThread;
-use crate::connection::forwarding::execution::STALL_MIN;
+use crate::connection::forwarding::execution::{HALF_CLOSE_MAX, STALL_MIN};
 use crate::connection::handle::{Connection, Phase};
 use crate::connection::registry::ClientFlags;
 
@@ -40,7 +40,7 @@ async fn ends_in_a_stall(connection: &Connection, thread: &NodeThread) -> bool {
     loop {
         let step = connection.steps.get();
         let is_stalled = || connection.steps.get() == step;
-        thread.sleep(CHECK_INTERVAL).await;
+        thread.sleep(HALF_CLOSE_MAX).await;
         if is_stalled() && connection.stream.has_input_ended() {
             return false;
         }

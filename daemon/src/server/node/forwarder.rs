@@ -27,6 +27,7 @@ use super::uplink::{LeaderLink, Uplink};
 use crate::command::admin::cluster::write_status;
 use crate::command::calls::no_group_leader;
 use crate::command::route::Route;
+use crate::command::spec::Flags;
 use crate::command::{script, table};
 use crate::connection::catalog::CANCEL_MS_MAX;
 use crate::connection::forwarding::batch::{Batch, Effects};
@@ -474,7 +475,7 @@ impl Forwarder {
         self.batch.is_retry = true;
         // The killer of a client waits for it, and expects that its last writes are done.
         let mut killed_ms_left = CANCEL_MS_MAX / 2;
-        let mut knows_of_abandonment = false;
+        let (mut knows_of_abandonment, mut is_half_closed) = (false, None);
         while let Some(remote) = &self.remote
             && self.batch.answered < self.batch.len().min(self.pause_at)
             && !self.is_misrouted
@@ -500,7 +501,9 @@ impl Forwarder {
                 let news = future::poll_fn(|_| if has_news() { ().into() } else { std::task::Poll::Pending });
                 let timer =
                     session.timer(others.as_ref().is_some_and(|it| it.are_active(session)).then_some(OTHERS_INTERVAL));
-                Box::pin(session.wait_blocked(&mut future::or(news, timer))).await;
+                let is_half_closed =
+                    *is_half_closed.get_or_insert_with(|| !self.is_blocking_command() && session.is_half_closed());
+                Box::pin(session.wait_blocked_for(is_half_closed, &mut future::or(news, timer))).await;
                 if let Some(others) = &mut others {
                     others.catch_up(session).await;
                 }
@@ -534,6 +537,14 @@ impl Forwarder {
 
     fn is_wait(&self) -> bool {
         self.batch.is_alone && self.is_one_of(&["wait", "waitaof"])
+    }
+
+    /// Such a command ends with its client's input, as in Redis. Others wait only for a held key or a pause.
+    fn is_blocking_command(&self) -> bool {
+        let has_flag = |entry: &table::CommandEntry| entry.command.flags.has(Flags::BLOCKING);
+        self.batch.is_alone
+            && (table::find_for_request(self.batch.commands.get(0)).is_some_and(has_flag)
+                || self.is_one_of(&["lock.acquire", "tx.getforupdate", "migrate"]))
     }
 
     fn is_one_of(&self, names: &[&str]) -> bool {
