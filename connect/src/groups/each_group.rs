@@ -155,12 +155,7 @@ impl Group {
     pub async fn prepared(&self, executor: &Rc<dyn Executor>) -> Result<Vec<PreparedInfo>> {
         let all = self.ask_all::<Vec<PreparedInfo>>(Query::Prepared, executor).await?.into_iter().flatten();
         let (mut named, parts): (Vec<_>, Vec<_>) = all.partition(|info| info.coordinator.is_empty());
-        for info in &mut named {
-            let others =
-                Vec::from_iter(parts.iter().filter(|it| it.transaction == info.transaction).map(|it| it.writes));
-            // The claim of the name and the decision are not the program's writes.
-            info.writes = (info.writes + others.iter().sum::<u64>()).saturating_sub(1 + u64::from(!others.is_empty()));
-        }
+        named.iter_mut().for_each(|info| info.count_writes_over_groups(&parts));
         named.sort_by(|a, b| (a.prepared_ms, &a.name).cmp(&(b.prepared_ms, &b.name)));
         Ok(named)
     }

@@ -228,8 +228,11 @@ fn backup_offline(
     result
 }
 
-/// The restore is complete, so a failure to look is not reported.
-fn has_prepared(dir: &Path, encryption_key: Option<EncryptionKey>) -> bool {
+pub(super) const HAS_PREPARED: &str =
+    "the database has prepared transactions, which hold their keys until they are decided; TX.PREPARED lists them";
+
+/// The copy is complete, so a failure to look is not reported.
+pub(super) fn has_prepared(dir: &Path, encryption_key: Option<EncryptionKey>) -> bool {
     let options = Options { read_only: true, create_if_missing: false, encryption_key, ..Options::default() };
     Engine::open(dir, options).is_ok_and(|engine| engine.client().has_intents())
 }
@@ -279,9 +282,7 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
         ));
     }
     if backup_has_prepared.unwrap_or_else(|| has_prepared(&dir, key)) {
-        exit::warn(
-            "the database has prepared transactions, which hold their keys until they are decided; TX.PREPARED lists them",
-        );
+        exit::warn(HAS_PREPARED);
     }
     if matches.get_flag("json") {
         let report = json!({

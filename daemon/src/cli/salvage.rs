@@ -7,7 +7,7 @@ use corering_exec::exit::Failure;
 use serde_json::{Value, json};
 
 use crate::cli::args::{path, required_path_arg};
-use crate::cli::encryption;
+use crate::cli::{backup, encryption};
 use crate::directories;
 
 pub fn command() -> Command {
@@ -24,7 +24,11 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let (dir, new) = (path(matches, "dir"), path(matches, "new"));
     directories::require("the directory", &dir)?;
     directories::refuse_inside_backup(&new)?;
-    let report = salvage_with_key(&dir, &new, encryption::key(matches)?.as_ref(), &mut |_| {})?;
+    let key = encryption::key(matches)?;
+    let report = salvage_with_key(&dir, &new, key.as_ref(), &mut |_| {})?;
+    if backup::has_prepared(&new, key) {
+        exit::warn(backup::HAS_PREPARED);
+    }
     if matches.get_flag("json") {
         exit::print(format_args!("{}\n", as_json(&report)))?;
     } else {

@@ -203,7 +203,13 @@ fn prepared_transactions_come_back_in_one_database_and_in_a_cluster() {
     }
     let (backup, mut new) = (back_up(&old, "backup"), new_cluster(&[]));
     tool(0, &["check"], &[&backup]);
-    assert!(tool(1, &["check"], &[&backup.join("00000")]).contains("one group's part"));
+    let (part, salvaged) = (backup.join("00000"), backup.with_file_name("salvaged"));
+    assert!(tool(1, &["check"], &[&part]).contains("one group's part"));
+    for command in ["restore", "salvage"] {
+        assert!(tool(1, &[command], &[&part, &salvaged]).contains("one group's part"));
+    }
+    assert!(tool(0, &["salvage"], &[&backup, &salvaged]).contains("TX.PREPARED"));
+    let prepared = client.cmd("TX.PREPARED");
     let alone = backup.with_file_name("alone");
     let token = tokens(&old, "lock")[0] + (1 << 42);
     let above = ["--tokens-above", &token.to_string()];
@@ -215,7 +221,10 @@ fn prepared_transactions_come_back_in_one_database_and_in_a_cluster() {
     admin(&new, &["balance"]);
     let server = crate::common::Server::start_in(&alone, &[]);
     for mut client in [server.client(), Client::connect(new.port(0))] {
-        assert_eq!(client.cmd("TX.PREPARED").as_array().unwrap().len(), 2);
+        let writes = |list: &corering_resp::Value| {
+            Vec::from_iter(list.as_array().unwrap().iter().map(|it| it.as_array().unwrap().last().cloned()))
+        };
+        assert_eq!((writes(&client.cmd("TX.PREPARED")), writes(&prepared).len()), (writes(&prepared), 2));
         ended.iter().for_each(|name| expect(&mut client, &format!("TX.ROLLBACKPREPARED {name} => WRONGSTATE…")));
         client.integer("TX.COMMITPREPARED first");
         expect(&mut client, "TX.ROLLBACKPREPARED second => 1\nMGET a b c d => 1 Null 0 0\nMQ.LIST => first");

@@ -265,9 +265,16 @@ pub(crate) fn is_cluster_backup(names: &[String]) -> bool {
             && names.iter().all(|name| name != BACKUP_ROOT_FILE && name != SUPERBLOCK_FILE)
 }
 
-/// Whether a directory with these entries is one of those in a backup of several groups.
-pub(crate) fn is_backup_of_one_group(names: &[String]) -> bool {
-    names.iter().any(|name| BackupId::of_file(BACKUP_ROOT_FILE, name).is_some())
+/// Fails if the directory is one of those in a backup of several groups.
+pub(crate) fn refuse_part_of_backup(fs: &Arc<dyn Fs>) -> Result<()> {
+    let names = list(fs, "")?;
+    if names.iter().any(|name| BackupId::of_file(BACKUP_ROOT_FILE, name).is_some())
+        && names.iter().all(|name| name != BACKUP_ROOT_FILE && name != SUPERBLOCK_FILE)
+    {
+        let dir = fs.root().display().to_string();
+        return Err(Error::invalid(format!("{dir} is one group's part of a backup; name the directory above it")));
+    }
+    Ok(())
 }
 
 /// Whether a directory holds the files that a backup of several groups writes, or those of one of its

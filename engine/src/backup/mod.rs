@@ -30,7 +30,7 @@ use std::sync::Arc;
 pub use groups::{
     BackupTarget, ClusterBackup, ClusterBackupOptions, GroupCapture, ROOT_GROUP_DIR, describe_later_backup,
 };
-pub(crate) use groups::{is_backup_of_one_group, is_cluster_backup, is_group_dir, read_groups, require_complete};
+pub(crate) use groups::{is_cluster_backup, is_group_dir, read_groups, refuse_part_of_backup, require_complete};
 pub(crate) use merge::merge_groups;
 pub use replicas::GroupImages;
 pub(crate) use restore::{

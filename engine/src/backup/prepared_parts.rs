@@ -70,6 +70,8 @@ impl PreparedParts {
     pub fn join(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
         let records = self.records.iter().map(|bytes| Record::parse(bytes)).collect::<Result<Vec<_>>>()?;
         let (mut named, parts): (Vec<_>, Vec<_>) = records.into_iter().partition(|it| it.info.coordinator.is_empty());
+        let infos = Vec::from_iter(parts.iter().map(|part| part.info.clone()));
+        named.iter_mut().for_each(|record| record.info.count_writes_over_groups(&infos));
         for part in parts {
             let whole =
                 named.iter_mut().find(|it| it.info.transaction.is_some_and(|id| Some(id) == part.info.transaction));

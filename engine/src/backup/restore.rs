@@ -135,6 +135,7 @@ async fn restore_above_on(
         }
         return super::merge::restore(issued, executor, source, host).await;
     }
+    super::groups::refuse_part_of_backup(source)?;
     let backup = read_backup_root(source)?;
     if backup.superblock.slots.is_some() {
         return Err(crate::open::follower::partial_database_error(source));

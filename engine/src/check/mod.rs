@@ -40,7 +40,7 @@ use corering_txn::outcome;
 use corering_wal::journal_file::JournalContents;
 
 use crate::backup::{
-    BACKUP_ROOT_FILE, describe_later_backup, is_backup_of_one_group, is_cluster_backup, require_complete,
+    BACKUP_ROOT_FILE, describe_later_backup, is_cluster_backup, refuse_part_of_backup, require_complete,
 };
 use crate::copy_detector;
 use crate::encryption::{EncryptionKey, check_keyring, check_unlocked, unlock};
@@ -115,13 +115,7 @@ pub async fn check_on(host: Arc<dyn Host>, progress: &mut dyn FnMut(CheckProgres
         backup::check(&fs, &mut out);
         return out.finish();
     }
-    if is_backup_of_one_group(&names) && !has(SUPERBLOCK_FILE) {
-        let dir = fs.root();
-        return Err(Error::invalid(format!(
-            "{} is one group's part of a backup; check the directory above it",
-            dir.display()
-        )));
-    }
+    refuse_part_of_backup(&fs)?;
     let _lock = lock(&fs)?;
     check_database(&fs, &mut out).await;
     if has(GROUPS_DIR) {

@@ -102,6 +102,16 @@ pub struct PreparedInfo {
     pub writes: u64,
 }
 
+impl PreparedInfo {
+    /// For a transaction over groups: adds the writes of its other parts. The claim of its name and the
+    /// decision are not the program's.
+    #[doc(hidden)]
+    pub fn count_writes_over_groups(&mut self, parts: &[PreparedInfo]) {
+        let others = Vec::from_iter(parts.iter().filter(|it| it.transaction == self.transaction).map(|it| it.writes));
+        self.writes = (self.writes + others.iter().sum::<u64>()).saturating_sub(1 + u64::from(!others.is_empty()));
+    }
+}
+
 /// Checks the length of a prepared transaction's name.
 pub fn check_name(name: &[u8]) -> Result<()> {
     match name.len() {

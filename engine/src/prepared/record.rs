@@ -84,8 +84,7 @@ impl<'a> Record<'a> {
 
     /// Adds the part that another group has of the same transaction.
     pub(crate) fn absorb(&mut self, part: Record<'a>) {
-        let Record { info, locks, reads, read_ranges, ranges_expire, postponed, deleted_ranges, writes } = part;
-        self.info.writes += info.writes;
+        let Record { info: _, locks, reads, read_ranges, ranges_expire, postponed, deleted_ranges, writes } = part;
         self.locks.extend(locks);
         self.reads.extend(reads);
         self.read_ranges.extend(read_ranges);

@@ -37,7 +37,8 @@ use self::log::SalvagedLog;
 use self::marker::Marker;
 use self::target::Target;
 use crate::backup::{
-    TableCopier, is_backup, is_cluster_backup, list, merge_groups, read_backup_root, read_groups, restored_superblock,
+    TableCopier, is_backup, is_cluster_backup, list, merge_groups, read_backup_root, read_groups,
+    refuse_part_of_backup, restored_superblock,
 };
 use crate::check::{INTERRUPTED_IMPORT, check_live_copy, has_import_marker, lock, lock_to_read};
 use crate::encryption::{EncryptionKey, unlock_dir};
@@ -143,6 +144,7 @@ pub fn salvage_with_key(
     if is_cluster_backup(&list(&fs, "")?) {
         return salvage_groups(&fs, to, key, losses);
     }
+    refuse_part_of_backup(&fs)?;
     let (target, marker, shards) = if is_backup(&fs)? {
         copy_backup(&*source, to, key, &mut losses)?
     } else {
