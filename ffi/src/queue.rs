@@ -90,6 +90,8 @@ pub(crate) struct QueueState {
 struct Listeners {
     /// Threads that sleep until there are completions.
     sleeping: u32,
+    /// They were woken, and none has checked for completions since.
+    are_woken: bool,
     /// The program has requested the descriptor.
     polls: bool,
     /// The queue was freed.
@@ -183,8 +185,8 @@ impl QueueState {
         self.event.as_raw_fd()
     }
 
-    fn wake_sleepers(&self, listeners: MutexGuard<'_, Listeners>) {
-        if listeners.sleeping > 0 {
+    fn wake_sleepers(&self, mut listeners: MutexGuard<'_, Listeners>) {
+        if listeners.sleeping > 0 && !std::mem::replace(&mut listeners.are_woken, true) {
             drop(listeners);
             self.completed.notify_all();
         }
@@ -207,7 +209,10 @@ impl QueueState {
     fn sleep(&self, at_most: Option<Duration>) -> bool {
         let mut listeners = self.listeners();
         listeners.sleeping += 1;
-        let must_wait = |listeners: &mut Listeners| !listeners.is_freed && !self.is_settled();
+        let must_wait = |listeners: &mut Listeners| {
+            listeners.are_woken = false;
+            !listeners.is_freed && !self.is_settled()
+        };
         let mut listeners = match at_most {
             Some(time) => {
                 let slept = self.completed.wait_timeout_while(listeners, time, must_wait);
