@@ -20,6 +20,7 @@ pub mod options;
 pub mod pending;
 pub mod prefetch;
 pub mod queue;
+pub mod recent_misses;
 pub mod refusal;
 pub mod ring;
 pub mod slots;

@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
 use corering_base::event::Event;
+use corering_base::recent_misses::RecentMisses;
 use corering_format::compressed::DecompressedBlock;
+use corering_runtime::BLOCK;
 
 use super::row_index::RowIndex;
 
@@ -27,6 +29,8 @@ pub struct CacheBudget {
     /// Bytes added since the last eviction.
     added: AtomicU64,
     exceeded: Event,
+    /// Set once the budget has been exceeded.
+    recent_misses: OnceLock<RecentMisses>,
     /// Evicts in place of a background task. It receives the number of bytes to keep.
     evictor: Option<Box<dyn Fn(u64) + Send + Sync>>,
 }
@@ -39,6 +43,7 @@ impl CacheBudget {
             index_bytes: AtomicU64::new(0),
             added: AtomicU64::new(0),
             exceeded: Event::default(),
+            recent_misses: OnceLock::new(),
             evictor: None,
         }
     }
@@ -65,6 +70,9 @@ impl CacheBudget {
         // Replaced caches alone may fill the budget. Evicting from the others on every read would
         // not help.
         if used > self.max && added > self.max / 8 {
+            if self.recent_misses.get().is_none() {
+                let _ = self.recent_misses.set(RecentMisses::new(self.max / BLOCK as u64));
+            }
             match &self.evictor {
                 None => self.exceeded.set(),
                 // Of several readers, only one evicts.
@@ -202,6 +210,14 @@ impl BlockCache {
             self.charge(block.bytes().len());
             block
         })
+    }
+
+    /// Whether a get should cache a block that has missed. A full cache admits it at its second miss
+    /// within a short time.
+    pub(super) fn admits_from_get(&self, table_id: u64, number: usize) -> bool {
+        let Some(budget) = self.budget.get().filter(|budget| budget.used() >= budget.max / 2) else { return true };
+        let hash = || xxhash_rust::xxh3::xxh3_64_with_seed(&(number as u64).to_le_bytes(), table_id);
+        !self.is_overfull() && budget.recent_misses.get().is_none_or(|misses| misses.record(hash()))
     }
 
     /// Whether a scan should cache this block. The second scan does, if the budget allows, so a

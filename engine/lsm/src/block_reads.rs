@@ -21,6 +21,7 @@ use corering_runtime::{BLOCK, MappedFile as _, OnMiss};
 
 use super::file::{Table, byte_range};
 use super::merge::Direction;
+use super::scratch::MissPolicy;
 
 /// A block of this length holds one value and is not compressed. A copy would double its memory.
 pub(super) const IN_PLACE_LEN_MIN: usize = 256 << 10;
@@ -47,17 +48,40 @@ pub enum ReadPurpose {
 }
 
 impl Table {
-    /// Returns a verified block for a point lookup. Its bytes stay valid while the table lives.
+    /// Returns a verified block for a point lookup.
     #[inline(always)]
-    pub(super) fn block_at(&self, handle: BlockHandle, number: usize, on_miss: OnMiss) -> Result<BlockRef<'_>> {
+    pub(super) fn block_at<'a>(
+        &'a self,
+        handle: BlockHandle,
+        number: usize,
+        miss: impl Into<MissPolicy<'a>>,
+    ) -> Result<BlockRef<'a>> {
         match self.cache().get(number) {
             Some(decompressed) => Ok(decompressed.block()),
             None if self.is_in_place(handle, number) => self.block_in_place(handle, number),
-            None => Ok(match self.load_block(handle, number, on_miss)? {
-                VerifiedBlock::InPlace(block) => self.cache_if_reread(number, block),
-                VerifiedBlock::Owned(block) => self.cache().put(number, block).block(),
-            }),
+            None => Ok(self.load_and_keep(handle, number, miss.into(), |_| true)?.expect("the block is needed")),
         }
+    }
+
+    /// Reads a block that is not cached, and keeps it in the block cache or the scratch space. The
+    /// latter takes only a block that `is_needed`; otherwise the result is `None`.
+    #[inline(never)]
+    pub(super) fn load_and_keep<'a>(
+        &'a self,
+        handle: BlockHandle,
+        number: usize,
+        miss: MissPolicy<'a>,
+        is_needed: impl FnOnce(BlockRef<'_>) -> bool,
+    ) -> Result<Option<BlockRef<'a>>> {
+        let block = match self.load_block(handle, number, miss.on_miss)? {
+            VerifiedBlock::InPlace(block) => return Ok(Some(self.cache_if_reread(number, block))),
+            VerifiedBlock::Owned(block) => block,
+        };
+        let cache = |block| self.cache().put(number, block).block();
+        Ok(match miss.scratch.filter(|_| !self.cache().admits_from_get(self.meta().id, number)) {
+            Some(scratch) => is_needed(block.block()).then(|| scratch.keep(block).unwrap_or_else(cache)),
+            None => Some(cache(block)),
+        })
     }
 
     /// Returns a block for a sequential reader. A decompressed block may bypass the block cache.

@@ -74,7 +74,7 @@ pub use mem_cursor::MemCursor;
 pub use memtable::{KeyOrder, MemWriter, Memtable};
 pub use multi_get::TOGETHER;
 pub use node::NewVersion;
-pub use scratch::Scratch;
+pub use scratch::{MissPolicy, Scratch};
 pub use sorted::SortStep;
 
 /// The result of looking up a key at some version. The reader must check the value's expiry.

@@ -13,6 +13,7 @@ use super::block_reads::prefetch_block_header;
 use super::file::Table;
 use super::node::Node;
 use super::read_state::ReadState;
+use super::scratch::MissPolicy;
 
 /// Keys per multi-get batch: about the number of cache misses that a CPU keeps in flight.
 pub const TOGETHER: usize = 16;
@@ -53,14 +54,14 @@ impl<'a> PendingGet<'a> {
 
     /// Same as [`ReadState::get`].
     #[inline]
-    pub fn get(&self) -> Result<Lookup<'a>> {
-        self.state.tables.values().resolve(self.keyspace, self.key, self.get_stored(OnMiss::Wait)?, OnMiss::Wait)
+    pub fn get(&self) -> Result<Lookup<'_>> {
+        self.state.tables.values().resolve(self.keyspace, self.key, self.get_stored(OnMiss::Wait.into())?, OnMiss::Wait)
     }
 
     /// Starts to read the key's value if that is in a value table. Errors are left to the get.
     pub fn prefetch_value(&self, on_miss: OnMiss) {
         if !self.state.tables.values().is_empty()
-            && let Ok(Lookup::Found(stored)) = self.get_stored(on_miss)
+            && let Ok(Lookup::Found(stored)) = self.get_stored(on_miss.into())
         {
             self.state.tables.values().prefetch(self.keyspace, self.key, stored);
         }
@@ -68,9 +69,9 @@ impl<'a> PendingGet<'a> {
 
     /// Same as [`ReadState::get_stored`].
     #[inline]
-    pub fn get_stored(&self, on_miss: OnMiss) -> Result<Lookup<'a>> {
+    pub fn get_stored<'s>(&'s self, miss: MissPolicy<'s>) -> Result<Lookup<'s>> {
         if !self.state.range_tombstones.is_empty() {
-            return self.get_unless_range_deleted(on_miss);
+            return self.get_unless_range_deleted(miss);
         }
         if let KeyLocation::InMemory(0, node) = self.location
             && node.has_key(self.keyspace, self.key)
@@ -78,25 +79,25 @@ impl<'a> PendingGet<'a> {
         {
             return Ok(Lookup::from_op(version.ts(), version.op()));
         }
-        self.get_older(on_miss)
+        self.get_older(miss)
     }
 
     #[inline(never)]
-    fn get_unless_range_deleted(&self, on_miss: OnMiss) -> Result<Lookup<'a>> {
+    fn get_unless_range_deleted<'s>(&'s self, miss: MissPolicy<'s>) -> Result<Lookup<'s>> {
         let found =
-            self.get_older(on_miss).or_else(|_| self.state.get_undeleted(self.keyspace, self.key, self.at, on_miss))?;
+            self.get_older(miss).or_else(|_| self.state.get_undeleted(self.keyspace, self.key, self.at, miss))?;
         Ok(self.state.range_tombstones.apply(self.keyspace, self.key, self.at, found))
     }
 
     #[inline(never)]
-    fn get_older(&self, on_miss: OnMiss) -> Result<Lookup<'a>> {
+    fn get_older<'s>(&'s self, miss: MissPolicy<'s>) -> Result<Lookup<'s>> {
         let PendingGet { state, keyspace, key, at, hash, location } = *self;
         let in_memory = state.get_in_memory(keyspace, key, hash, at);
         let found = match location {
             _ if in_memory != Lookup::Missing => in_memory,
             KeyLocation::InNoTable => return Ok(Lookup::Missing),
             KeyLocation::InTable(table, block) => {
-                table.get_in_block(block as usize, keyspace, key, Table::hash(keyspace, key), at, on_miss)?
+                table.get_in_block(block as usize, keyspace, key, Table::hash(keyspace, key), at, miss)?
             }
             KeyLocation::Indexed(table) => {
                 table.get_indexed(keyspace, key, Table::hash(keyspace, key), at).unwrap_or(Lookup::Missing)
@@ -105,7 +106,7 @@ impl<'a> PendingGet<'a> {
         };
         match found {
             // The key is in another block, has only an older version here, or does not exist.
-            Lookup::Missing => state.tables.get_stored(keyspace, key, at, on_miss),
+            Lookup::Missing => state.tables.get_stored(keyspace, key, at, miss),
             found => Ok(found),
         }
     }

@@ -7,11 +7,13 @@ use std::sync::atomic::Ordering;
 
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
+use corering_format::block::BlockRef;
 use corering_format::table_index::BlockHandle;
 use corering_runtime::OnMiss;
 
 use super::Lookup;
 use super::file::{Table, byte_range};
+use super::scratch::MissPolicy;
 
 /// While memory seems plentiful, one get in this many checks that its block is still resident.
 const RESIDENCY_CHECK_PERIOD: u64 = 256;
@@ -27,20 +29,20 @@ impl Table {
     /// The newest version at or before `at`. The key must be within the table's bounds; `hash` is
     /// its [`Table::hash`].
     pub fn get(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
-        self.look_up(keyspace, key, hash, at, OnMiss::Wait)
+        self.look_up(keyspace, key, hash, at, OnMiss::Wait.into())
     }
 
     /// Same as [`Table::get`], with a choice of what a miss does.
     #[inline]
-    pub(super) fn look_up(
-        &self,
+    pub(super) fn look_up<'a>(
+        &'a self,
         keyspace: Keyspace,
         key: &[u8],
         hash: u64,
         at: CommitTs,
-        on_miss: OnMiss,
-    ) -> Result<Lookup<'_>> {
-        if at < self.meta().min_ts || !self.filter_admits(hash, on_miss)? {
+        miss: MissPolicy<'a>,
+    ) -> Result<Lookup<'a>> {
+        if at < self.meta().min_ts || !self.filter_admits(hash, miss.on_miss)? {
             return Ok(Lookup::Missing);
         }
         if let Some(found) = self.get_indexed(keyspace, key, hash, at) {
@@ -48,7 +50,7 @@ impl Table {
         }
         let number = self.search(keyspace, key, at)?;
         self.prefetch_block(number);
-        self.get_in_block(number, keyspace, key, hash, at, on_miss)
+        self.get_in_block(number, keyspace, key, hash, at, miss)
     }
 
     /// Same as [`Table::get`], if the row index has the result. The key may be out of bounds.
@@ -72,26 +74,26 @@ impl Table {
             return Some(found);
         }
         let number = self.block_of(keyspace, key).filter(|number| self.is_mapped(*number))?;
-        self.get_in_block(number, keyspace, key, hash, CommitTs::MAX, OnMiss::Fail).ok()
+        self.get_in_block(number, keyspace, key, hash, CommitTs::MAX, OnMiss::Fail.into()).ok()
     }
 
     /// Same as [`Table::get`], for a key that is probably present. It consults the bloom filter
     /// only to avoid reading or decompressing the block.
-    pub(super) fn get_likely(
-        &self,
+    pub(super) fn get_likely<'a>(
+        &'a self,
         keyspace: Keyspace,
         key: &[u8],
         hash: u64,
         at: CommitTs,
-        on_miss: OnMiss,
-    ) -> Result<Lookup<'_>> {
-        self.sections(on_miss)?;
+        miss: MissPolicy<'a>,
+    ) -> Result<Lookup<'a>> {
+        self.sections(miss.on_miss)?;
         let number = self.search(keyspace, key, at)?;
         self.prefetch_block(number);
         if !self.is_searchable(number) && !self.may_hold(hash) {
             return Ok(Lookup::Missing);
         }
-        self.get_in_block(number, keyspace, key, hash, at, on_miss)
+        self.get_in_block(number, keyspace, key, hash, at, miss)
     }
 
     /// Whether a block is in memory, verified and not compressed.
@@ -115,15 +117,15 @@ impl Table {
 
     /// Same as [`Table::get`], for a key that can only be in this block.
     #[inline(always)]
-    pub(super) fn get_in_block(
-        &self,
+    pub(super) fn get_in_block<'a>(
+        &'a self,
         number: usize,
         keyspace: Keyspace,
         key: &[u8],
         hash: u64,
         at: CommitTs,
-        on_miss: OnMiss,
-    ) -> Result<Lookup<'_>> {
+        miss: MissPolicy<'a>,
+    ) -> Result<Lookup<'a>> {
         let Some(handle) = self.found_handle(number)? else { return Ok(Lookup::Missing) };
         self.sample_residency(handle, number, hash);
         let block = if let Some(cached) = self.cache().get(number) {
@@ -133,7 +135,9 @@ impl Table {
             self.index_block_if_hot(handle, number)?;
             self.block_in_place(handle, number)?
         } else {
-            self.block_at(handle, number, on_miss)?
+            let is_needed = move |block: BlockRef<'_>| !matches!(block.find(keyspace, key, hash, at), Ok(None));
+            let Some(block) = self.load_and_keep(handle, number, miss, is_needed)? else { return Ok(Lookup::Missing) };
+            block
         };
         let found = block.find(keyspace, key, hash, at).map_err(|e| self.damaged(handle.at, e))?;
         Ok(found.map_or(Lookup::Missing, |entry| Lookup::from_op(entry.ts, entry.op)))

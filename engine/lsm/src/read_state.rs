@@ -19,7 +19,7 @@ use super::range_tombstones::RangeTombstones;
 use super::source::{Cursor, Source};
 use super::table_cursor::RunCursor;
 use super::table_set::TableSet;
-use super::{Lookup, Scratch};
+use super::{Lookup, MissPolicy, Scratch};
 
 /// The sources of a shard, newest first: the active memtable, sealed memtables, and SSTables. All
 /// memtables use the same hash seed.
@@ -42,20 +42,32 @@ impl ReadState {
 
     /// Same as [`ReadState::get`], with a choice of what a miss does.
     #[inline(always)]
-    pub fn look_up(&self, keyspace: Keyspace, key: &[u8], at: CommitTs, on_miss: OnMiss) -> Result<Lookup<'_>> {
-        self.find(keyspace, key, at, |hash| self.get_older_value(keyspace, key, hash, at, on_miss))
+    pub fn look_up<'a>(
+        &'a self,
+        keyspace: Keyspace,
+        key: &[u8],
+        at: CommitTs,
+        miss: impl Into<MissPolicy<'a>>,
+    ) -> Result<Lookup<'a>> {
+        self.find(keyspace, key, at, |hash| self.get_older_value(keyspace, key, hash, at, miss.into()))
     }
 
     /// Like [`ReadState::look_up`], but returns the reference in place of a large value; see
     /// [`ValueTables`](super::value_tables::ValueTables).
     #[inline(always)]
-    pub fn get_stored(&self, keyspace: Keyspace, key: &[u8], at: CommitTs, on_miss: OnMiss) -> Result<Lookup<'_>> {
-        self.find(keyspace, key, at, |hash| self.get_older(keyspace, key, hash, at, on_miss))
+    pub fn get_stored<'a>(
+        &'a self,
+        keyspace: Keyspace,
+        key: &[u8],
+        at: CommitTs,
+        miss: impl Into<MissPolicy<'a>>,
+    ) -> Result<Lookup<'a>> {
+        self.find(keyspace, key, at, |hash| self.get_older(keyspace, key, hash, at, miss.into()))
     }
 
     /// The commit of the key's newest version at or before `at`. It reads no large value.
     pub fn version(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Result<Option<CommitTs>> {
-        Ok(self.get_stored_in(keyspace, key, at, &Scratch::default())?.version())
+        Ok(self.get_stored(keyspace, key, at, Scratch::default().policy(OnMiss::Wait))?.version())
     }
 
     /// The key's hash in the memtables.
@@ -70,7 +82,7 @@ impl ReadState {
 
     /// Looks in the active memtable, and then calls `older` with that hash.
     #[inline(always)]
-    pub(super) fn find<'a>(
+    fn find<'a>(
         &'a self,
         keyspace: Keyspace,
         key: &[u8],
@@ -85,27 +97,42 @@ impl ReadState {
     }
 
     #[inline(never)]
-    pub(super) fn get_older_value(
-        &self,
+    fn get_older_value<'a>(
+        &'a self,
         keyspace: Keyspace,
         key: &[u8],
         hash: u64,
         at: CommitTs,
-        on_miss: OnMiss,
-    ) -> Result<Lookup<'_>> {
-        self.tables.values().resolve(keyspace, key, self.get_older(keyspace, key, hash, at, on_miss)?, on_miss)
+        miss: MissPolicy<'a>,
+    ) -> Result<Lookup<'a>> {
+        self.tables.values().resolve(keyspace, key, self.get_older(keyspace, key, hash, at, miss)?, miss)
     }
 
     /// Continues a lookup that missed in the active memtable.
-    #[inline(never)]
-    pub(super) fn get_older(
-        &self,
+    #[inline(always)]
+    fn get_older<'a>(
+        &'a self,
         keyspace: Keyspace,
         key: &[u8],
         hash: u64,
         at: CommitTs,
-        on_miss: OnMiss,
-    ) -> Result<Lookup<'_>> {
+        miss: MissPolicy<'a>,
+    ) -> Result<Lookup<'a>> {
+        match self.sealed.is_empty() && self.range_tombstones.is_empty() {
+            true => self.tables.get_stored(keyspace, key, at, miss),
+            false => self.get_from_all_older(keyspace, key, hash, at, miss),
+        }
+    }
+
+    #[inline(never)]
+    fn get_from_all_older<'a>(
+        &'a self,
+        keyspace: Keyspace,
+        key: &[u8],
+        hash: u64,
+        at: CommitTs,
+        miss: MissPolicy<'a>,
+    ) -> Result<Lookup<'a>> {
         for table in &self.sealed {
             let found = table.get_hashed(keyspace, key, hash, at);
             if found != Lookup::Missing {
@@ -113,27 +140,27 @@ impl ReadState {
             }
         }
         if self.range_tombstones.is_empty() {
-            return self.tables.get_stored(keyspace, key, at, on_miss);
+            return self.tables.get_stored(keyspace, key, at, miss);
         }
-        let found = self.tables.get_stored(keyspace, key, at, on_miss);
-        let found = found.or_else(|_| self.get_undeleted(keyspace, key, at, on_miss))?;
+        let found = self.tables.get_stored(keyspace, key, at, miss);
+        let found = found.or_else(|_| self.get_undeleted(keyspace, key, at, miss))?;
         Ok(self.range_tombstones.apply(keyspace, key, at, found))
     }
 
     /// Repeats a lookup in the tables that has failed, without those whose versions of the key a range
     /// tombstone deletes. Damage in them does not matter.
     #[cold]
-    pub(super) fn get_undeleted(
-        &self,
+    pub(super) fn get_undeleted<'a>(
+        &'a self,
         keyspace: Keyspace,
         key: &[u8],
         at: CommitTs,
-        on_miss: OnMiss,
-    ) -> Result<Lookup<'_>> {
+        miss: MissPolicy<'a>,
+    ) -> Result<Lookup<'a>> {
         let version = self.range_tombstones.deleted_at(keyspace, key, at);
         let tables = self.tables.runs().iter().flat_map(|run| run.tables_of(keyspace, key));
         for table in tables.filter(|table| table.meta().max_ts >= version) {
-            match table.look_up(keyspace, key, Table::hash(keyspace, key), at, on_miss)? {
+            match table.look_up(keyspace, key, Table::hash(keyspace, key), at, miss)? {
                 Lookup::Missing => {}
                 found => return Ok(found),
             }

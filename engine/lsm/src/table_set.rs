@@ -17,6 +17,7 @@ use super::Lookup;
 use super::block_cache::BlockCache;
 use super::fence::fence;
 use super::file::{Table, TableIdentity, file_name};
+use super::scratch::MissPolicy;
 use super::value_tables::ValueTables;
 
 /// A get prefetches the bloom filters of this many runs before it probes the first, so that their
@@ -161,21 +162,21 @@ impl Run {
 
     /// Looks up a key in this run. `first` is [`Run::table_for`] the key.
     #[inline(always)]
-    fn get(
-        &self,
+    fn get<'a>(
+        &'a self,
         first: usize,
         keyspace: Keyspace,
         key: &[u8],
         hash: u64,
         at: CommitTs,
-        on_miss: OnMiss,
-    ) -> Result<Lookup<'_>> {
+        miss: MissPolicy<'a>,
+    ) -> Result<Lookup<'a>> {
         // Bounds hold only a prefix of long keys, so more than one table may match.
         for table in &self.tables[first..] {
             if !table.meta().may_hold(keyspace, key) {
                 break;
             }
-            let found = table.look_up(keyspace, key, hash, at, on_miss)?;
+            let found = table.look_up(keyspace, key, hash, at, miss)?;
             if found != Lookup::Missing {
                 return Ok(found);
             }
@@ -381,8 +382,14 @@ impl TableSet {
 
     /// Like [`TableSet::get`], but returns the reference in place of a large value.
     #[inline]
-    pub fn get_stored(&self, keyspace: Keyspace, key: &[u8], at: CommitTs, on_miss: OnMiss) -> Result<Lookup<'_>> {
-        if self.runs.is_empty() { Ok(Lookup::Missing) } else { self.get_from_runs(keyspace, key, at, on_miss) }
+    pub fn get_stored<'a>(
+        &'a self,
+        keyspace: Keyspace,
+        key: &[u8],
+        at: CommitTs,
+        miss: impl Into<MissPolicy<'a>>,
+    ) -> Result<Lookup<'a>> {
+        if self.runs.is_empty() { Ok(Lookup::Missing) } else { self.get_from_runs(keyspace, key, at, miss.into()) }
     }
 
     /// The newest version of the key as it is stored. Returns `None` if a block may need a disk read or is damaged.
@@ -405,7 +412,13 @@ impl TableSet {
     }
 
     #[inline(never)]
-    fn get_from_runs(&self, keyspace: Keyspace, key: &[u8], at: CommitTs, on_miss: OnMiss) -> Result<Lookup<'_>> {
+    fn get_from_runs<'a>(
+        &'a self,
+        keyspace: Keyspace,
+        key: &[u8],
+        at: CommitTs,
+        miss: MissPolicy<'a>,
+    ) -> Result<Lookup<'a>> {
         let hash = Table::hash(keyspace, key);
         // A single run predicts its filter result. With several runs, the filters are prefetched
         // together instead.
@@ -416,10 +429,10 @@ impl TableSet {
                     return Ok(found);
                 }
                 if run.tables_from(first, keyspace, key).len() == 1 {
-                    return table.get_likely(keyspace, key, hash, at, on_miss);
+                    return table.get_likely(keyspace, key, hash, at, miss);
                 }
             }
-            return run.get(first, keyspace, key, hash, at, on_miss);
+            return run.get(first, keyspace, key, hash, at, miss);
         }
         for runs in self.runs.chunks(FILTERS_AT_ONCE) {
             let mut first = [0; FILTERS_AT_ONCE];
@@ -428,7 +441,7 @@ impl TableSet {
                 run.tables.get(*first).inspect(|table| table.prefetch_filter(hash));
             }
             for (first, run) in first.into_iter().zip(runs) {
-                let found = run.get(first, keyspace, key, hash, at, on_miss)?;
+                let found = run.get(first, keyspace, key, hash, at, miss)?;
                 if found != Lookup::Missing {
                     return Ok(found);
                 }

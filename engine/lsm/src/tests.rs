@@ -28,6 +28,7 @@ use super::table_set::TableSet;
 use super::testing::{DB, SHARD, TableFixture};
 use super::*;
 
+mod admission;
 mod index_memory;
 mod row_index;
 

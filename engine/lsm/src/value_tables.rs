@@ -17,7 +17,7 @@ use corering_runtime::OnMiss;
 
 use super::file::{ReadPurpose, Table};
 use super::table_set::Run;
-use super::{Lookup, Scratch};
+use super::{Lookup, MissPolicy};
 
 /// The value tables of a shard, ordered by their oldest commits. Cheap to clone.
 ///
@@ -139,45 +139,33 @@ impl ValueTables {
         Err(Error::corrupt(dir, 0, "the key's value was lost with a damaged block; rewrite or delete the key"))
     }
 
-    /// Replaces a reference with its value, which stays in memory while these tables live.
+    /// Replaces a reference with its value, which stays in memory while these tables and the scratch space live.
     #[inline(always)]
     pub fn resolve<'a>(
         &'a self,
         keyspace: Keyspace,
         key: &[u8],
         found: Lookup<'a>,
-        on_miss: OnMiss,
+        miss: impl Into<MissPolicy<'a>>,
     ) -> Result<Lookup<'a>> {
         match found {
-            Lookup::Found(stored) if is_reference(&stored) => self.borrow(keyspace, key, stored, on_miss),
+            Lookup::Found(stored) if is_reference(&stored) => self.borrow(keyspace, key, stored, miss.into()),
             found => Ok(found),
         }
     }
 
     #[inline(never)]
-    fn borrow(&self, keyspace: Keyspace, key: &[u8], stored: ValueRef<'_>, on_miss: OnMiss) -> Result<Lookup<'_>> {
-        let (table, number) = self.locate(keyspace, key, stored.version, on_miss)?;
-        let block = table.block_at(table.block_handle(number)?, number, on_miss)?;
-        check_len(table, number, block, stored)?;
-        Ok(Lookup::Found(value_in(block, stored)))
-    }
-
-    /// Like [`ValueTables::resolve`], but keeps the value in `scratch` instead of the block cache.
-    pub(super) fn resolve_in<'a>(
+    fn borrow<'a>(
         &'a self,
         keyspace: Keyspace,
         key: &[u8],
-        found: Lookup<'a>,
-        on_miss: OnMiss,
-        scratch: &'a Scratch,
+        stored: ValueRef<'_>,
+        miss: MissPolicy<'a>,
     ) -> Result<Lookup<'a>> {
-        let stored = match found {
-            Lookup::Found(stored) if is_reference(&stored) => stored,
-            found => return Ok(found),
-        };
-        let (table, number) = self.locate(keyspace, key, stored.version, on_miss)?;
-        let block = scratch.keep(table, number, table.block_uncached(table.block_handle(number)?, number, on_miss)?);
-        check_len(table, number, block, stored).map(|()| Lookup::Found(value_in(block, stored)))
+        let (table, number) = self.locate(keyspace, key, stored.version, miss.on_miss)?;
+        let block = table.block_at(table.block_handle(number)?, number, miss)?;
+        check_len(table, number, block, stored)?;
+        Ok(Lookup::Found(value_in(block, stored)))
     }
 
     /// Reads the value of a reference for a caller that does not keep it.

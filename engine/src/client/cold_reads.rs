@@ -9,10 +9,10 @@ use corering_base::ids::Keyspace;
 use corering_base::now::Now;
 use corering_base::pending::{Completer, Pending};
 use corering_base::value::{Value, ValueRef};
-use corering_lsm::Lookup;
 use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
 use corering_lsm::value_tables::{is_reference, value_len};
+use corering_lsm::{Lookup, Scratch};
 use corering_runtime::{ColdRange, Executor, OnMiss, TaskClass, read_without_blocking};
 
 use super::{Client, ScanRange, WriteOptions};
@@ -154,12 +154,14 @@ impl Client {
         // The active memtable has since received later commits, which the get must not see.
         let at = state.tables.max_ts();
         handle.jobs.start(TaskClass::Foreground, completer, async move |tasks| {
-            let read = |on_miss| match live(state.get_stored(keyspace, &key, at, on_miss)?, || now) {
-                Some(stored) => client
-                    .reads(on_miss)
-                    .with_whole(&state, keyspace, &key, stored, |value| value.map(ValueRef::to_value)),
-                None => Ok(None),
-            };
+            let read =
+                |on_miss| match live(state.get_stored(keyspace, &key, at, Scratch::default().policy(on_miss))?, || now)
+                {
+                    Some(stored) => client
+                        .reads(on_miss)
+                        .with_whole(&state, keyspace, &key, stored, |value| value.map(ValueRef::to_value)),
+                    None => Ok(None),
+                };
             cold.load(&*tasks.executor).await?;
             read_without_blocking(&*tasks.executor, read).await
         });

@@ -9,11 +9,11 @@ use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind, ShardId};
 use corering_base::now::Now;
 use corering_base::value::{Value, ValueRef};
-use corering_lsm::Lookup;
 use corering_lsm::collection::pieces::reassemble;
 use corering_lsm::multi_get::{PendingGet, TOGETHER, prefetch_keys};
 use corering_lsm::read_state::ReadState;
 use corering_lsm::value_tables::is_reference;
+use corering_lsm::{Lookup, MissPolicy, Scratch};
 use corering_runtime::OnMiss;
 
 use super::{Client, Snapshot};
@@ -87,11 +87,11 @@ impl Client {
         keyspace: Keyspace,
         key: &[u8],
         at: CommitTs,
-        on_miss: OnMiss,
+        miss: MissPolicy<'a>,
     ) -> Result<Lookup<'a>> {
         self.check_open()?;
         let access = self.shared.caches.begin_read(keyspace, key);
-        let found = state.get_stored(keyspace, key, at, on_miss);
+        let found = state.get_stored(keyspace, key, at, miss);
         // A read that missed is repeated.
         if let Some(access) = access.filter(|_| found.is_ok()) {
             access.record();
@@ -212,9 +212,10 @@ impl Reads<'_> {
         let Reads { client, on_miss } = self;
         let view = client.view_for_read(keyspace, key)?;
         let (state, at) = view.latest();
+        let scratch = Scratch::default();
         let found = match client.shared.read_flags.load(Ordering::Acquire) {
-            0 => state.get_stored(keyspace, key, at, on_miss)?,
-            _ => client.get_and_record(&state, keyspace, key, at, on_miss)?,
+            0 => state.get_stored(keyspace, key, at, scratch.policy(on_miss))?,
+            _ => client.get_and_record(&state, keyspace, key, at, scratch.policy(on_miss))?,
         };
         match live(found, || view.time_at(at, client.shared.clock.now())) {
             Some(stored) if is_indirect(&stored) => self.with_whole(&state, keyspace, key, stored, f),
@@ -266,8 +267,9 @@ impl Reads<'_> {
         for (keys, indexes) in keys.chunks(TOGETHER).zip(indexes.chunks(TOGETHER)) {
             client.begin_reads(keyspace, keys)?;
             for (key, index) in views.prefetch(keyspace, keys, indexes, on_miss).iter().zip(indexes) {
-                match live(key.get_stored(on_miss)?, || times.get_or_init(|| views.times(client))[usize::from(*index)])
-                {
+                let scratch = Scratch::default();
+                let found = key.get_stored(scratch.policy(on_miss))?;
+                match live(found, || times.get_or_init(|| views.times(client))[usize::from(*index)]) {
                     Some(stored) if is_indirect(&stored) => {
                         self.with_whole(key.state, keyspace, key.key, stored, &mut f)?
                     }
@@ -285,7 +287,8 @@ impl Reads<'_> {
         let shard = &client.handle_of(key).view;
         let (state, at) = shard.at(snapshot.read_ts(shard.id));
         snapshot.check_intents(keyspace, key, at, &*client.shared.clock)?;
-        match live(state.get_stored(keyspace, key, at, on_miss)?, || snapshot.now(shard.id)) {
+        let scratch = Scratch::default();
+        match live(state.get_stored(keyspace, key, at, scratch.policy(on_miss))?, || snapshot.now(shard.id)) {
             Some(stored) if stored.kind == Kind::PIECES => {
                 client.assemble_value(&state, keyspace, key, stored).map(Some)
             }

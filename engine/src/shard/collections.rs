@@ -61,7 +61,7 @@ impl View for Tx<'_> {
     }
 
     fn value_in<'a>(&'a self, keyspace: Keyspace, key: &[u8], scratch: &'a Scratch) -> Result<Option<ValueRef<'a>>> {
-        self.read(keyspace, key, |part| part.state.look_up_in(keyspace, key, part.read_ts, OnMiss::Wait, scratch))
+        self.read(keyspace, key, |part| part.state.look_up(keyspace, key, part.read_ts, scratch.policy(OnMiss::Wait)))
     }
 
     fn shard_of(&self, key: &[u8]) -> ShardId {

@@ -102,7 +102,7 @@ impl View for Look<'_> {
     }
 
     fn value_in<'a>(&'a self, keyspace: Keyspace, key: &[u8], scratch: &'a Scratch) -> Result<Option<ValueRef<'a>>> {
-        self.read(keyspace, key, || self.state.look_up_in(keyspace, key, self.at, self.on_miss, scratch))
+        self.read(keyspace, key, || self.state.look_up(keyspace, key, self.at, scratch.policy(self.on_miss)))
     }
 
     fn shard_of(&self, _: &[u8]) -> ShardId {

@@ -312,7 +312,9 @@ impl<'a> Tx<'a> {
     /// The version of the key's value, if it exists. It reads no large value.
     pub fn version(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<CommitTs>> {
         let scratch = Scratch::default();
-        let found = self.read(keyspace, key, |part| part.state.get_stored_in(keyspace, key, part.read_ts, &scratch))?;
+        let found = self.read(keyspace, key, |part| {
+            part.state.get_stored(keyspace, key, part.read_ts, scratch.policy(OnMiss::Wait))
+        })?;
         Ok(found.map(|value| value.version))
     }
 

@@ -5,6 +5,7 @@ use corering_base::ids::{Expiry, Keyspace};
 use corering_base::now::Now;
 use corering_base::value::ValueRef;
 use corering_lsm::{Lookup, Scratch};
+use corering_runtime::OnMiss;
 
 use super::tx::{Tx, TxShard};
 
@@ -77,7 +78,8 @@ impl<'a> Tx<'a> {
     #[doc(hidden)]
     pub fn has_expired_since(&self, keyspace: Keyspace, key: &[u8], unix_ms: u64) -> Result<bool> {
         let (part, scratch) = (self.shard_for(key)?, Scratch::default());
-        let Lookup::Found(value) = part.state.get_stored_in(keyspace, key, part.read_ts, &scratch)? else {
+        let Lookup::Found(value) = part.state.get_stored(keyspace, key, part.read_ts, scratch.policy(OnMiss::Wait))?
+        else {
             return Ok(false);
         };
         let then = Now { unix_ms, ..*self.now() };

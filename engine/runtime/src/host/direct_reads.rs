@@ -6,8 +6,9 @@
 //! Guards: nothing here waits for another thread, which might not exist after a fork.
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Mutex, MutexGuard};
+
+use corering_base::recent_misses::RecentMisses;
 
 use crate::{AlignedBuf, BLOCK};
 
@@ -39,25 +40,21 @@ struct KeptRead {
 }
 
 pub struct DirectReads {
-    /// Fingerprints of extents. Each replaces the one before it in its slot.
-    recent_misses: Box<[AtomicU16]>,
+    recent_misses: RecentMisses,
     kept: Box<[Mutex<Option<KeptRead>>]>,
 }
 
 impl DirectReads {
     pub fn new(memory: u64) -> DirectReads {
-        let misses = (memory / BLOCK as u64 / RECENT_MISSES_DIVISOR).clamp(1, 1 << 22);
         DirectReads {
-            recent_misses: (0..misses).map(|_| AtomicU16::new(0)).collect(),
+            recent_misses: RecentMisses::new(memory / BLOCK as u64 / RECENT_MISSES_DIVISOR),
             kept: (0..KEPT_READS).map(|_| Mutex::default()).collect(),
         }
     }
 
     /// Records a miss. Returns whether the extent has missed recently, too.
     pub fn record_miss(&self, extent: &Extent) -> bool {
-        let hash = extent.hash();
-        let fingerprint = ((hash >> 48) as u16).max(1);
-        self.recent_misses[hash as usize % self.recent_misses.len()].swap(fingerprint, Ordering::Relaxed) == fingerprint
+        self.recent_misses.record(extent.hash())
     }
 
     fn slot(&self, extent: &Extent) -> Option<MutexGuard<'_, Option<KeptRead>>> {
