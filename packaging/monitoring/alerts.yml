@@ -11,7 +11,7 @@ groups:
         expr: corering_refuses_writes == 1
         for: 30s
         labels: { severity: critical }
-        annotations: { summary: "Writes are refused, because a disk is full or faulty, the cluster has no quorum, or a move from Redis has stopped." }
+        annotations: { summary: "Writes are refused, because a disk is full or faulty, the cluster has no quorum, a script runs too long, or a move from Redis has stopped." }
       - alert: CoreringLostItsSource
         expr: corering_source_link_down == 1
         for: 2m

@@ -71,12 +71,17 @@ impl BusyTracker {
         self.blockers.load(Ordering::Relaxed) == 0
     }
 
+    /// Whether other clients get BUSY.
+    pub fn is_over_threshold(&self) -> bool {
+        self.over_threshold.load(Ordering::Acquire) > 0
+    }
+
     /// Waits until other clients can proceed. Returns false if a script exceeds the threshold.
     pub async fn wait_until_unblocked(&self) -> bool {
         loop {
             let changed = {
                 let mut waiters = self.waiters.lock();
-                if self.over_threshold.load(Ordering::Acquire) > 0 {
+                if self.is_over_threshold() {
                     return false;
                 }
                 if self.blockers.load(Ordering::Acquire) == 0 {

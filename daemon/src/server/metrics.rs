@@ -175,7 +175,7 @@ fn render(sources: &MetricSources) -> Option<String> {
         }
         let Some(node) = node.upgrade() else { return Some(text.0) };
         let report = node.report();
-        write_refusal(health::cluster_refuses_writes(&node, &report, grown.or(server).as_deref()), &mut text);
+        write_refusal(sources, health::cluster_refuses_writes(&node, &report, grown.or(server).as_deref()), &mut text);
         write_cluster(&report, &mut text);
         backups::write(&node.groups.backup_stats(), &mut text);
         let damaged = node.groups.damaged_replica_count();
@@ -188,7 +188,7 @@ fn render(sources: &MetricSources) -> Option<String> {
             write_chaos(&node.chaos, &mut text);
         }
     } else if let Some(shared) = server {
-        write_refusal(health::server_refuses_writes(sources, &shared), &mut text);
+        write_refusal(sources, health::server_refuses_writes(sources, &shared), &mut text);
     }
     Some(text.0)
 }
@@ -354,12 +354,12 @@ fn write_process(dir: &Path, text: &mut Exposition) {
     }
 }
 
-fn write_refusal(refuses: bool, text: &mut Exposition) {
-    let refuses = u8::from(refuses);
+fn write_refusal(sources: &MetricSources, refuses: bool, text: &mut Exposition) {
+    let refuses = u8::from(refuses || health::has_busy_script(sources));
     text.single(
         "corering_refuses_writes",
         GAUGE,
-        "1 while writes fail or wait: the disk is full or faulty, a group has no quorum, or a move from Redis has stopped.",
+        "1 while writes fail or wait: the disk is full or faulty, a group has no quorum, a script makes this server reply BUSY, or a move from Redis has stopped.",
         refuses,
     );
 }

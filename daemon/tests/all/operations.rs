@@ -374,6 +374,26 @@ fn a_node_without_a_quorum_is_not_ready_and_reports_refused_writes() {
 }
 
 #[test]
+fn a_runaway_script_is_reported_as_refused_writes() {
+    const FLAGS: &[&str] = &["--metrics", "127.0.0.1:0", "--groups-per-node", "1", "--busy-reply-threshold", "100"];
+    let check = |servers: &[&Server]| {
+        let refuses = || servers.iter().any(|it| scrape(metrics_port(it)).contains("\ncorering_refuses_writes 1"));
+        until("writes are accepted", || !refuses());
+        let mut runaway = Client::connect(servers[0].port);
+        runaway.send_raw(b"EVAL 'while true do end' 1 a\r\n").unwrap();
+        until("the script is reported", refuses);
+        Client::connect(servers[0].port).ok("SCRIPT KILL");
+        until("writes are accepted again", || !refuses());
+    };
+    check(&[&Server::standalone(FLAGS)]);
+    let cluster = Cluster::new(FLAGS);
+    let nodes = Vec::from_iter(cluster.nodes.iter().flatten());
+    check(&nodes);
+    crate::cluster_groups::grow(&cluster);
+    check(&nodes);
+}
+
+#[test]
 fn everysec_shortens_a_longer_interval() {
     let server = Server::start(&[]);
     let mut client = server.client();

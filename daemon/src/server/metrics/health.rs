@@ -37,6 +37,11 @@ pub(super) fn has_faulty_disk(sources: &MetricSources) -> bool {
     }
 }
 
+pub(super) fn has_busy_script(sources: &MetricSources) -> bool {
+    let shared = sources.server.upgrade().or_else(|| sources.clients.upgrade());
+    shared.is_some_and(|shared| shared.scripts.busy.is_over_threshold())
+}
+
 pub(super) fn server_refuses_writes(sources: &MetricSources, server: &Shared) -> bool {
     has_faulty_disk(sources) || server.stats.refuses_writes() || server.replica.stop_cause().is_some()
 }
