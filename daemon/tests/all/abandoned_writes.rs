@@ -75,7 +75,8 @@ fn changes_that_queue_behind_a_patient_clients_are_dropped_too() {
     let (port, mut patient) = (cluster.port(survivor), Client::connect(cluster.port(survivor)));
     patient.ok("CONFIG SET maxmemory-policy volatile-ttl");
     [leader, other].into_iter().for_each(|node| cluster.nodes[node].take().unwrap().kill());
-    patient.send_raw(b"SCRIPT LOAD return\r\n").unwrap();
+    patient.send_raw(b"ACL SETUSER patient\r\n").unwrap();
+    std::thread::sleep(Duration::from_millis(200));
     let requests = [
         "ACL SETUSER late on",
         "CONFIG SET maxmemory-policy allkeys-lru",
@@ -92,7 +93,7 @@ fn changes_that_queue_behind_a_patient_clients_are_dropped_too() {
     cluster.leader();
     expect(
         &mut patient,
-        "EXISTS k => 0\nACL USERS => default\nCONFIG GET maxmemory-policy => maxmemory-policy volatile-ttl",
+        "EXISTS k => 0\nACL DELUSER late => 0\nCONFIG GET maxmemory-policy => maxmemory-policy volatile-ttl",
     );
     expect(&mut patient, "FUNCTION DELETE late => ERR Library not found");
 }
