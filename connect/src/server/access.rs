@@ -26,6 +26,8 @@ pub enum Access {
     Reads,
     Writes,
     Both,
+    /// The right to write any one key will do.
+    WritesSome,
 }
 use Access::*;
 
@@ -393,7 +395,7 @@ impl Session {
                 found.map_or(Ok(()), |keyspace| self.admit_keyspace(keyspace, Source::Latest))?;
                 match op {
                     KeyspaceOp::Drop => self.may_use_prefix("flushdb", Writes, &[]),
-                    KeyspaceOp::Open | KeyspaceOp::Create if found.is_none() => self.may("set"),
+                    KeyspaceOp::Open | KeyspaceOp::Create if found.is_none() => self.may_use("set", WritesSome, name),
                     KeyspaceOp::Open | KeyspaceOp::Create | KeyspaceOp::Find => Ok(()),
                 }
             }

@@ -98,6 +98,10 @@ impl KeyPatterns {
     pub fn allows(&self, required: &KeyRequirement<'_>) -> bool {
         self.all || self.patterns.iter().any(|pattern| pattern.allows(required))
     }
+
+    pub fn allows_some_write(&self) -> bool {
+        self.all || self.patterns.iter().any(|pattern| pattern.permission.writes)
+    }
 }
 
 /// The allowed channels: a list of patterns, or all channels.

@@ -168,6 +168,10 @@ impl User {
         self.all_rules().all(|rules| rules.selectors().any(|selector| selector.keys().allows(required)))
     }
 
+    pub fn may_write_some_key(&self) -> bool {
+        self.all_rules().all(|rules| rules.selectors().any(|selector| selector.keys().allows_some_write()))
+    }
+
     pub(super) fn apply(&mut self, catalog: &Catalog, channels: DefaultChannels, rule: &[u8]) -> Result<(), RuleError> {
         let applied = self.apply_one(catalog, channels, rule);
         self.update_unrestricted();

@@ -184,6 +184,7 @@ impl Caller {
             PermissionError::Command => {
                 (DenialReason::Command, need.command.as_bytes(), format!("run the '{}' command", need.command))
             }
+            _ if need.access == Access::WritesSome => (DenialReason::Key, need.key, "write any key".to_owned()),
             _ if need.is_prefix => (DenialReason::Key, need.key, "access all keys of the range".to_owned()),
             _ => (DenialReason::Key, need.key, "access the key".to_owned()),
         };
@@ -251,7 +252,10 @@ impl Host for Caller {
             return Ok(());
         }
         let permission = match need.access {
-            Access::Keyless => None,
+            Access::WritesSome if !self.user.may_write_some_key() => {
+                return Err(self.deny(need, PermissionError::Key(1)));
+            }
+            Access::Keyless | Access::WritesSome => None,
             Access::Any => Some(KeyPermission::default()),
             Access::Reads => Some(KeyPermission::READ),
             Access::Writes => Some(KeyPermission::WRITE),

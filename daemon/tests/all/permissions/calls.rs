@@ -134,13 +134,13 @@ fn of_request(request: &mut Request<'static>) -> String {
         Request::Lock { name, op } => aim(name, of_lock(op)),
         Request::Locks { .. } => "lock.scan",
         Request::Session { op } => of_session(op),
-        // The entries of a load, and the creation of a keyspace, need no right to a key yet.
+        // A load needs no right to a key before its entries.
         Request::Load { .. } => "set on any key",
         Request::Keyspace { name, op } => {
             *name = fastrand::u64(..).to_string().leak().as_bytes();
             match op {
                 KeyspaceOp::Find => "select",
-                KeyspaceOp::Open | KeyspaceOp::Create => "select, set on any key",
+                KeyspaceOp::Open | KeyspaceOp::Create => "select, set on any key, %W on some key",
                 KeyspaceOp::Drop => "select, flushdb, %W",
             }
         }
@@ -342,6 +342,9 @@ impl Link {
 fn may_run(ours: &mut Client, redis: Option<&mut Client>, rules: &str, command: &str) -> bool {
     if let "%R" | "%W" = command {
         return rules.starts_with("~* ") || rules.starts_with(command);
+    }
+    if command == "%W on some key" {
+        return !rules.starts_with("%R~");
     }
     if let Some((one, other)) = command.split_once(" or ") {
         return may_run(ours, redis, rules, one) || may_run(ours, None, rules, other);
