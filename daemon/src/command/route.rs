@@ -47,10 +47,14 @@ impl Route {
 /// The route of a request, which is [`Route::Alone`] if it may block.
 #[inline]
 pub fn route(entry: &CommandEntry, request: Request<'_>) -> Route {
-    // Commands like BLPOP always may, and the others take the option BLOCK.
-    let may_block = entry.command.flags.has(Flags::BLOCKING)
-        && (entry.command.name.starts_with('b') || request.iter().any(|arg| arg.eq_ignore_ascii_case(b"block")));
-    if may_block { Route::Alone } else { entry.route }
+    if may_block(entry, request) { Route::Alone } else { entry.route }
+}
+
+/// Commands like BLPOP always may, and the others take the option BLOCK.
+#[inline]
+pub fn may_block(entry: &CommandEntry, request: Request<'_>) -> bool {
+    entry.command.flags.has(Flags::BLOCKING)
+        && (entry.command.name.starts_with('b') || request.iter().any(|arg| arg.eq_ignore_ascii_case(b"block")))
 }
 
 /// Whether a command that runs alone writes in several commits, so that no receipt can be part of

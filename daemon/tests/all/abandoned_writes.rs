@@ -105,7 +105,7 @@ fn check_half_closed_clients(ports: &[u16], send: impl Fn(usize, &mut dyn FnMut(
     expect(&mut holder, &format!("TX.SET {id} b 0 => OK\nTX.PREPARE {id} t{id} => OK"));
     let mut clients = Vec::new();
     for (at, port) in ports.iter().enumerate() {
-        let mut own = ["INCR b", "DBSIZE"].map(|request| (request, Client::connect(*port)));
+        let mut own = ["INCR b", "DBSIZE", "CACHE.GET b"].map(|request| (request, Client::connect(*port)));
         own.iter_mut().for_each(|(_, client)| expect(client, "PING => PONG"));
         send(at, &mut || {
             for (request, client) in &mut own {
@@ -153,10 +153,12 @@ fn no_node_repeats_them_for_a_held_key() {
     let writes = [
         "SET b new",
         "MSET a new b new",
+        "GET b\r\nSET {b}behind new",
+        "INCR b\r\nSET {b}behind new",
         "MULTI\r\nSET a new\r\nSET b new\r\nEXEC",
         r#"EVAL "return redis.call('SET', KEYS[2], 'new')" 2 a b"#,
     ];
     let at_each_node = (0..NODES).flat_map(|node| writes.map(|write| (cluster.port(node), write.to_owned())));
     give_up(&Vec::from_iter(at_each_node));
-    expect(&mut client, "TX.ROLLBACKPREPARED holder => 1\nMGET a b => old old");
+    expect(&mut client, "TX.ROLLBACKPREPARED holder => 1\nMGET a b {b}behind => old old Null");
 }

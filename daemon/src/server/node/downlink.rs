@@ -236,6 +236,9 @@ impl Downlink {
                     (batch.answered, batch.since_ms, batch.is_retry) = (attempt.delivered, attempt.since_ms, true);
                     session.set_next_caching(caching_at == Some(batch.answered));
                     self.thread.sleep(POLL_INTERVAL).await;
+                    if session.is_abandoned() {
+                        return session.close_after_reply();
+                    }
                     batch.waited_ms = waited_ms + session.monotonic_ms() - started_ms;
                 }
                 attempt => break attempt,

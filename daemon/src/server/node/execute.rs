@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use corering_acl::KeyTarget;
 use corering_engine::receipts::{Outcome, RequestId, StoredResult};
@@ -26,7 +26,7 @@ use crate::command::spanning;
 use crate::command::table::{self, CommandEntry, LastCommand};
 use crate::command::tx::{multi, watches};
 use crate::connection::forwarding::batch::Batch;
-use crate::connection::forwarding::execution::Attempt;
+use crate::connection::forwarding::execution::{Attempt, STALL_MIN};
 use crate::connection::{ReplyMode, Session};
 use crate::server::connection::{REQUESTS_PER_YIELD, run_deferred, run_inline};
 
@@ -162,7 +162,11 @@ async fn run_commands(session: &mut Session, batch: &Batch, claim: &mut Option<C
                 && position + 1 < batch.writes_end
                 && let Some(leader) = session.shared().group.as_ref().filter(|leader| leader.needs_claims())
             {
+                let started = Instant::now();
                 *claim = Some(Box::pin(claim_keys(session, leader, batch, position)).await);
+                if session.is_abandoned() && started.elapsed() > STALL_MIN {
+                    return session.close_after_reply();
+                }
             }
         }
         let outcome = match earlier {

@@ -26,8 +26,7 @@ use super::thread::{NodeThread, POLL_INTERVAL};
 use super::uplink::{LeaderLink, Uplink};
 use crate::command::admin::cluster::write_status;
 use crate::command::calls::no_group_leader;
-use crate::command::route::Route;
-use crate::command::spec::Flags;
+use crate::command::route::{Route, may_block};
 use crate::command::{script, table};
 use crate::connection::catalog::CANCEL_MS_MAX;
 use crate::connection::forwarding::batch::{Batch, Effects};
@@ -541,10 +540,10 @@ impl Forwarder {
 
     /// Such a command ends with its client's input, as in Redis. Others wait only for a held key or a pause.
     fn is_blocking_command(&self) -> bool {
-        let has_flag = |entry: &table::CommandEntry| entry.command.flags.has(Flags::BLOCKING);
+        let request = self.batch.commands.get(0);
         self.batch.is_alone
-            && (table::find_for_request(self.batch.commands.get(0)).is_some_and(has_flag)
-                || self.is_one_of(&["lock.acquire", "tx.getforupdate", "migrate"]))
+            && (table::find_for_request(request).is_some_and(|entry| may_block(entry, request))
+                || self.is_one_of(&["lock.acquire", "tx.getforupdate", "migrate", "wait", "waitaof"]))
     }
 
     fn is_one_of(&self, names: &[&str]) -> bool {
