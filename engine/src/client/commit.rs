@@ -247,7 +247,7 @@ impl CommitProgram {
         let mut reads = ReadSet::default();
         reads.keys.extend(self.validation.checked_reads().map(|(key, _)| key.clone()));
         for op in self.deferred.iter().flat_map(|deferred| &deferred.ops) {
-            let key = if let Deferred::Call(call) = op { Some(call.key()) } else { op.key() };
+            let key = op.named_key();
             reads.keys.extend(key.map(|(keyspace, key)| (keyspace, key.to_vec())));
         }
         if self.validation.isolation == Isolation::StrictSerializable {

@@ -176,6 +176,16 @@ impl Deferred {
         }
     }
 
+    /// Like [`Deferred::key`], but for a call the key that it is routed by. The calls of a cache work on that key.
+    pub fn named_key(&self) -> Option<(Keyspace, &[u8])> {
+        let is_users = |keyspace| keyspace < Keyspace::FIRST_INTERNAL && !Keyspace::OF_DAEMON.contains(&keyspace);
+        match self {
+            Deferred::Call(call) => Some(call.key()),
+            Deferred::Effect(call) => Some(call.key()).filter(|(keyspace, _)| is_users(*keyspace)),
+            op => op.key(),
+        }
+    }
+
     /// Adds the shards that must be locked to resolve the operation.
     pub fn add_shards(&self, ring: &Ring, shards: &mut BTreeSet<ShardId>) {
         match self {

@@ -191,11 +191,7 @@ impl Transaction {
 
     /// Adds an operation to the list, after the buffered write of its key.
     pub(super) fn defer(&mut self, op: Deferred) -> Result<()> {
-        let key = match &op {
-            // The calls of a cache work on an ordinary key.
-            Deferred::Call(call) if call.key().0 < Keyspace::FIRST_INTERNAL => Some(call.key()),
-            op => op.key(),
-        };
+        let key = op.key().or_else(|| op.named_key().filter(|(keyspace, _)| *keyspace < Keyspace::FIRST_INTERNAL));
         let key = key.map(|(keyspace, key)| (keyspace, key.to_vec()));
         key.iter().for_each(|(keyspace, key)| self.emptied.note_put(*keyspace, key));
         let preview = key.as_ref().and_then(|key| self.take_preview(key));
