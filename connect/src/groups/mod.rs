@@ -77,7 +77,7 @@ impl Group {
     }
 
     /// Keeps a client's next call from meeting the intents of its own last commit.
-    pub(crate) async fn await_resolves(&self, executor: &dyn Executor) {
+    pub async fn await_resolves(&self, executor: &dyn Executor) {
         if self.client().has_intents() {
             self.leader.await_recent_resolves(2 * self.groups.failover_timeout(), executor).await;
         }

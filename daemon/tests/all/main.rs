@@ -43,6 +43,7 @@ mod geo;
 mod group_failures;
 mod group_operations;
 mod group_restore;
+mod group_services;
 mod history;
 mod hostile_clients;
 mod large_collections;

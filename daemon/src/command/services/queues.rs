@@ -308,7 +308,7 @@ fn write_stats(reply: &mut Reply<'_>, stats: Option<QueueStats>) {
 }
 
 fn list<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
-    Box::pin(async move { replies::names(session, request, Client::queues) })
+    Box::pin(replies::names(session, request, Client::queues))
 }
 
 fn purge<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {

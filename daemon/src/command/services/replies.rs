@@ -87,13 +87,21 @@ pub fn map(reply: &mut Reply<'_>, fields: &[(&str, Field<'_>)]) {
     }
 }
 
+/// A commit over groups is acknowledged before each of them has applied it, and a list meets no intents.
+pub async fn await_commits_over_groups(session: &Session) {
+    if let Some(group) = crate::command::spanning::library::group_of(session.shared()) {
+        group.await_resolves(&*session.thread().executor).await;
+    }
+}
+
 /// Replies to `MQ.LIST` or `SAGA.LIST`.
-pub fn names(
+pub async fn names(
     session: &mut Session,
     request: Request<'_>,
     find: impl Fn(&Client, &[u8], usize) -> Result<Vec<Vec<u8>>, Error>,
 ) -> CommandResult {
     let ([after, count], []) = options::parse(request.skip(1), ["AFTER", "COUNT"], [])?;
+    await_commits_over_groups(session).await;
     let names = find(session.client(), after.value.unwrap_or_default(), count.number()?.unwrap_or(COUNT_MAX))?;
     list(&mut session.reply(), names, |reply, name| reply.bulk(&name));
     Ok(())

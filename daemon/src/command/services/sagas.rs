@@ -256,7 +256,7 @@ fn write_stats(reply: &mut Reply<'_>, stats: Option<SagaStats>) {
 }
 
 fn list<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
-    Box::pin(async move { replies::names(session, request, Client::sagas) })
+    Box::pin(replies::names(session, request, Client::sagas))
 }
 
 fn delete<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
@@ -284,6 +284,7 @@ fn barriers<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
     Box::pin(async move {
         let ([after, count], []) = options::parse(request.skip(1), ["AFTER", "COUNT"], [])?;
         let count = count.number()?.unwrap_or(COUNT_MAX);
+        replies::await_commits_over_groups(session).await;
         let ids = session.client().barriers(after.value.unwrap_or_default(), count).await?;
         replies::list(&mut session.reply(), ids, |reply, id| reply.bulk(&id));
         Ok(())
