@@ -88,7 +88,7 @@ pub(crate) async fn merge_groups(
     let env = restored_env(&**host, &superblock);
     copy_keyring(source, &fs)?;
     let parts = read_prepared(source, groups)?;
-    let prepared = parts.join()?;
+    let prepared = parts.join(!keeps_gaps)?;
     let (mut manifests, mut next_file) = (Vec::new(), 1);
     for shard in (0..superblock.shards).map(ShardId) {
         create_shard(&env, shard)?;

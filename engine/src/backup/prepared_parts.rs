@@ -66,8 +66,9 @@ impl PreparedParts {
         self.outcomes.get(name).is_some_and(|(group, _)| *group == slots)
     }
 
-    /// Returns the name and the record of each transaction.
-    pub fn join(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    /// Returns the name and the record of each transaction. A salvage drops the parts whose named record
+    /// was in a damaged block.
+    pub fn join(&self, is_salvage: bool) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
         let records = self.records.iter().map(|bytes| Record::parse(bytes)).collect::<Result<Vec<_>>>()?;
         let (mut named, parts): (Vec<_>, Vec<_>) = records.into_iter().partition(|it| it.info.coordinator.is_empty());
         let infos = Vec::from_iter(parts.iter().map(|part| part.info.clone()));
@@ -75,7 +76,11 @@ impl PreparedParts {
         for part in parts {
             let whole =
                 named.iter_mut().find(|it| it.info.transaction.is_some_and(|id| Some(id) == part.info.transaction));
-            whole.ok_or_else(|| Error::invalid("the backup has only a part of a prepared transaction"))?.absorb(part);
+            match whole {
+                Some(whole) => whole.absorb(part),
+                None if is_salvage => {}
+                None => return Err(Error::invalid("the backup has only a part of a prepared transaction")),
+            }
         }
         let finish = |mut record: Record<'_>| {
             record.writes.retain(|op| op.keyspace != Keyspace::OF_DAEMON[0] || !op.key.starts_with(DECISION_PREFIX));

@@ -58,7 +58,7 @@ impl GroupImages {
 
     /// Whether a transaction waits for the decision of an outside coordinator.
     pub fn has_prepared(&self) -> Result<bool> {
-        Ok(!super::merge::read_prepared(&self.source, &self.groups)?.join()?.is_empty())
+        Ok(!super::merge::read_prepared(&self.source, &self.groups)?.join(false)?.is_empty())
     }
 
     /// Marks the node's directory and gives it the backup's keyring. Returns its lock.

@@ -346,9 +346,9 @@ fn audit_target(
         ..Options::default()
     };
     let engine = Engine::open(to, options)?;
-    let client = engine.client();
+    let client = engine.client().ignoring_intents();
     let (mut keys, mut occupied) = (0, Vec::new());
-    let snapshot = client.ignoring_intents().view()?;
+    let snapshot = client.view()?;
     for keyspace in keyspaces.iter().copied().filter(|keyspace| *keyspace < Keyspace::FIRST_INTERNAL) {
         let keys_before = keys;
         let mut scan = client.scan(&snapshot, ScanRange::all(keyspace))?;
@@ -384,6 +384,7 @@ fn loss_of_collection(client: &Client, keyspace: Keyspace, key: &[u8]) -> Result
     let owned = key.to_vec();
     let edits = match client.run(key, WriteOptions::default(), move |tx| tx.discard_edits(keyspace, &owned)).wait() {
         Err(Error::Corrupt { .. }) => return Ok(Some("its collection is lost; commands on it return an error".into())),
+        Err(error) if crate::prepared::is_intent_conflict(&error) => 0,
         edits => edits?,
     };
     let entries = client.look(key, |look| lost_entries(look, keyspace, key))??;

@@ -15,6 +15,7 @@ use super::queue::format::QueueHeader;
 use super::saga::format::SagaHeader;
 use super::store::{Header, Store};
 use crate::client::{Client, Keys, ScanRange, Snapshot, WriteOptions};
+use crate::prepared::is_intent_conflict;
 
 pub(super) trait Rebuild: Header {
     /// What [`Rebuild::count`] counts, for the report.
@@ -72,7 +73,12 @@ fn rebuild<H: Rebuild>(client: &Client, before: &Snapshot, namespace: &Namespace
             Ok(store.exists())
         })
     });
-    let had_header = reset.wait()?;
+    let had_header = match reset.wait() {
+        Err(error) if is_intent_conflict(&error) => {
+            return Ok(Some(format!("{namespace} was not checked or rebuilt, because a prepared transaction uses it")));
+        }
+        had_header => had_header?,
+    };
     for &table in H::INDEXED {
         let mut scan = client.scan(before, namespace.table(table))?;
         while let Some((key, _)) = scan.next_key()? {

@@ -6,7 +6,7 @@ use std::path::Path;
 use corering_engine::salvage::salvage;
 use corering_engine::services::queue::{NewMessage, Queue, Retry};
 use corering_engine::services::saga::{Plan, RunState, Saga, Step};
-use corering_engine::{Compression, Durability, Engine, Options};
+use corering_engine::{Compression, Durability, Engine, Keyspace, Options};
 
 const MESSAGES: u64 = 450;
 const RUNS: u64 = 200;
@@ -75,4 +75,33 @@ fn every_surviving_message_and_run_is_processed_and_every_loss_is_named() {
     assert!(
         outcomes.iter().any(|[messages, ..]| *messages < MESSAGES) && outcomes.iter().any(|[.., runs]| *runs < RUNS)
     );
+}
+
+#[test]
+fn a_prepared_transaction_on_a_queue_survives_damage_elsewhere() {
+    let (home, queue) = (tempfile::tempdir().unwrap(), Queue::named("q").unwrap());
+    let (source, target) = (home.path().join("source"), home.path().join("target"));
+    let engine = open(&source);
+    let db = engine.client();
+    for key in 0..1000_u32 {
+        db.put(Keyspace(0), &key.to_be_bytes(), &[7; 200], Default::default()).wait().unwrap();
+    }
+    let send = || queue.send_many(vec![NewMessage::new("body")]).unwrap().map(drop);
+    db.call(send()).wait().unwrap();
+    let mut tx = db.begin(Default::default()).unwrap();
+    tx.call(send()).unwrap();
+    tx.prepare("p").wait().unwrap();
+    drop(tx);
+    engine.compact().unwrap();
+    engine.close().unwrap();
+    let table = source.join("shard-0000/tables").read_dir().unwrap().map(|entry| entry.unwrap().path()).max().unwrap();
+    let mut bytes = std::fs::read(&table).unwrap();
+    bytes[50_000] ^= 1;
+    std::fs::write(&table, bytes).unwrap();
+
+    let losses = salvage(&source, &target, &mut |_| ()).unwrap().losses;
+    assert!(losses.iter().any(|loss| loss.what.contains("the queue \"q\" was not checked")), "{losses:?}");
+    let engine = open(&target);
+    engine.client().commit_prepared("p").wait().unwrap();
+    assert_eq!(engine.client().queue_stats(&queue).unwrap().unwrap().depth, 2);
 }
