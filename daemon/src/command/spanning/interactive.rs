@@ -50,7 +50,8 @@ impl Failure {
             Failure::Command(error) => return error,
             Failure::Span(error) => error,
         };
-        if let Some(failure) = error.engine_failure() {
+        let refusal = Some(Error::invalid(error.to_string())).filter(|error| error.refusal().is_some());
+        if let Some(failure) = error.engine_failure().or(refusal) {
             return failure.into();
         }
         let code = match error.status {
