@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use corering_groups::{DecisionRecord, join_all};
 
-use super::{Span, Step, decode};
+use super::{Span, Step, decode, is_unavailable};
 use crate::Result;
 use crate::engine::Committed;
 use crate::engine::prepared::check_name;
@@ -49,7 +49,12 @@ impl Span {
         receipt: Option<RequestId>,
     ) -> LocalFuture<'a, Result<Committed>> {
         Box::pin(async move {
-            let committed = self.decide(name, receipt).await.map_err(|error| self.abort(error))?;
+            let decided = self.decide(name, receipt).await.map_err(|error| self.abort(error));
+            if name.is_some() && decided.as_ref().is_err_and(|error| !is_unavailable(error)) {
+                // No snapshot waits for the parts that were prepared, so the caller's next one would meet them.
+                self.group.groups.settle(&*self.executor).await;
+            }
+            let committed = decided?;
             self.running_commit = None;
             if let Some(others) = self.others.take().filter(|_| name.is_none()) {
                 others.committed();
