@@ -85,7 +85,12 @@ impl Engine {
         } else {
             Machine::new(path, options.create_if_missing)?
         });
-        let engine = futures_lite::future::block_on(Engine::open_on(Arc::clone(&host), options.clone()))?;
+        let engine = match futures_lite::future::block_on(Engine::open_on(Arc::clone(&host), options.clone())) {
+            Err(error @ Error::Corrupt { .. }) => {
+                crate::encryption::check_keyring(path, options.encryption_key.as_ref()).and(Err(error))?
+            }
+            opened => opened?,
+        };
         // Damage where the marker would be must not keep a database from opening.
         if options.finishes.is_none() && check::has_import_marker(&engine.inner.client).unwrap_or(false) {
             return Err(Error::Incompatible { path: path.to_owned(), what: check::INTERRUPTED_IMPORT.to_owned() });

@@ -286,6 +286,10 @@ fn the_keyring_of_another_database_is_not_damage() {
     std::fs::copy(dirs[1].join("keyring"), dirs[0].join("keyring")).unwrap();
     refuse(&["check", &text(&dirs[0]), FLAG, &key], "`keyring` belongs to another database");
     assert_refused(Server::try_start_in(&dirs[0], &[FLAG, &key]), "`keyring` belongs to another database");
+    let backup = text(&home.path().join("backup"));
+    refuse(&["backup", &text(&dirs[0]), &backup, FLAG, &key], "`keyring` belongs to another database");
+    std::fs::remove_file(dirs[1].join("keyring")).unwrap();
+    refuse(&["check", &text(&dirs[1])], "is encrypted");
 }
 
 #[test]

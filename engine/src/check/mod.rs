@@ -263,7 +263,7 @@ impl Findings<'_> {
     /// Reports an error from one of the engine's readers as damage.
     fn report_error(&mut self, error: Error) {
         match error {
-            error if error.is_denied_by_system() => _ = self.obstacle.get_or_insert(error),
+            error if error.is_denied_by_system() || error.is_wrong_key() => _ = self.obstacle.get_or_insert(error),
             Error::Corrupt { path, offset, what } => self.damage(path, offset, what),
             Error::Io { op, path, offset, source } => {
                 self.damage(path, offset.unwrap_or(0), format!("cannot {op} it: {source}"));
