@@ -61,11 +61,10 @@ pub fn database_id(dir: &Path, key: Option<&EncryptionKey>) -> Result<Option<u64
 /// first records have valid checksums, and none of them decrypts. Ignores all other problems.
 #[doc(hidden)]
 pub fn check_keyring(dir: &Path, key: Option<&EncryptionKey>) -> Result<()> {
-    let is_foreign = |error: Error| matches!(error, Error::Corrupt { what, .. } if what == NOT_AUTHENTIC);
     let fits_nothing = || -> Result<bool> {
         let fs = unlock(Arc::new(Machine::new(dir, false)?), key)?.fs();
         let records = [Path::new(SUPERBLOCK_FILE), &ShardPaths::of(ShardId(0)).manifest];
-        Ok(records.iter().all(|path| MirrorFile::peek(&fs, path).is_err_and(is_foreign)))
+        Ok(records.iter().all(|path| MirrorFile::peek(&fs, path).is_err_and(|error| is_not_authentic(&error))))
     };
     if key.is_some()
         && fits_nothing().unwrap_or(false)
@@ -74,6 +73,10 @@ pub fn check_keyring(dir: &Path, key: Option<&EncryptionKey>) -> Result<()> {
         return Err(Error::invalid(format!("{what}: its file `keyring` belongs to another database")));
     }
     Ok(())
+}
+
+fn is_not_authentic(error: &Error) -> bool {
+    matches!(error, Error::Corrupt { what, .. } if what == NOT_AUTHENTIC)
 }
 
 /// Like [`unlock`], for a writer. It creates the keyring in a directory without data, and repairs
@@ -103,7 +106,11 @@ pub fn rotate_key(dir: &Path, old: &EncryptionKey, new: &EncryptionKey) -> Resul
 pub fn rotate_key_on(host: &Arc<dyn Host>, old: &EncryptionKey, new: &EncryptionKey) -> Result<()> {
     let open = || open_keyring(host, old).or_else(|_| open_keyring(host, new));
     // Check before locking, which creates a file.
-    open()?;
+    let fs = open()?.attach_to(host).fs();
+    if is_backup(&fs)? || is_cluster_backup(&list(&fs, "")?) {
+        // With another database's keyring, the backup would open with neither key.
+        root_error(&fs)?.filter(is_not_authentic).map_or(Ok(()), Err)?;
+    }
     let _lock = lock(&host.fs())?;
     save_keys(host, new, open()?.keys).map(drop)
 }
@@ -210,17 +217,20 @@ fn open_keyring(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Unlocked> {
         let keys = keyring.open(&Cipher::new(key, host)).ok_or_else(|| KeyMismatch::Wrong.error(&fs.root()))?;
         return Ok(Unlocked { keyring, keys });
     }
-    let is_of_groups = is_cluster_backup(&list(&fs, "")?);
-    if !has_data(&fs)? && !is_of_groups {
+    if !has_data(&fs)? && !is_cluster_backup(&list(&fs, "")?) {
         return Err(Error::invalid(format!("{} holds no database", fs.root().display())));
     }
-    let root_error = match is_backup(&fs)? {
-        true => read_backup_root(&fs).err(),
-        false if is_of_groups => read_groups(&fs).err(),
-        false => MirrorFile::peek(&fs, Path::new(SUPERBLOCK_FILE)).err(),
-    };
-    let is_encrypted = has_keyring(&fs)? || root_error.is_some_and(|error| error.is_wrong_key());
+    let is_encrypted = has_keyring(&fs)? || root_error(&fs)?.is_some_and(|error| error.is_wrong_key());
     Err(if is_encrypted { lost_keyring_error(&fs) } else { KeyMismatch::NotEncrypted.error(&fs.root()) })
+}
+
+/// Why the first record of a database or backup cannot be read, if it cannot.
+fn root_error(fs: &Arc<dyn Fs>) -> Result<Option<Error>> {
+    Ok(match is_backup(fs)? {
+        true => read_backup_root(fs).err(),
+        false if is_cluster_backup(&list(fs, "")?) => read_groups(fs).err(),
+        false => MirrorFile::peek(fs, Path::new(SUPERBLOCK_FILE)).err(),
+    })
 }
 
 fn lost_keyring_error(fs: &Arc<dyn Fs>) -> Error {

@@ -293,6 +293,20 @@ fn the_keyring_of_another_database_is_not_damage() {
 }
 
 #[test]
+fn a_backup_with_the_keyring_of_another_database_is_not_rotated() {
+    let home = tempfile::tempdir().unwrap();
+    let [key, new] = ["some.key", "new.key"].map(|name| new_key(home.path(), name));
+    let [one, other, backup] = ["one", "other", "backup"].map(|name| home.path().join(name));
+    for dir in [&one, &other] {
+        assert!(Server::start_in(dir, &[FLAG, &key]).stop().success());
+    }
+    run(&["backup", &text(&one), &text(&backup), FLAG, &key]);
+    std::fs::copy(other.join("keyring"), backup.join("keyring")).unwrap();
+    let rotated = corering(&["encryption", "rotate", &text(&backup), "--old-key-file", &key, "--new-key-file", &new]);
+    assert!(!rotated.status.success() && format!("{rotated:?}").contains("belongs to another database"), "{rotated:?}");
+}
+
+#[test]
 fn a_backup_gets_the_keyring_that_the_server_has_unlocked() {
     for is_grown in [false, true] {
         let home = tempfile::tempdir().unwrap();
