@@ -13,6 +13,7 @@ export CORERING_TEST_SERVER=$target/debug/corering CORERING_TEST_PROGRAMS=$built
 case ${1:-} in
     part) tests=(tests/native_suites.py::test_suite\[{basic.c,services.cpp}.test\] tests/test_{same_as_directory,transactions,watch}.py)
         tests+=(tests/test_prepared.py::test_a_load_{over_groups_waits_only_for_its_own_keys,that_one_group_refuses_commits_in_none})
+        tests+=(tests/test_prepared.py::test_a_failed_prepare_holds_no_key)
         tests+=(tests/test_caching.py::test_a_value_beyond_the_limit_is_refused_and_evicts_nothing) ;;
     whole) tests=(tests/native_suites.py) && for file in bindings/python/tests/test_*.py; do tests+=("${file#bindings/python/}"); done ;;
     *) echo "usage: backends.sh part|whole [backend ...]" >&2; exit 2 ;;

@@ -96,6 +96,11 @@ impl Leader {
         self.client.intents().list().filter_map(|prepared| TxnId::from_wire(&prepared.coordinator)).collect()
     }
 
+    /// Also has those whose resolve is not visible yet.
+    fn blocking_ids(&self) -> BTreeSet<TxnId> {
+        self.client.intents().blocking().filter_map(|prepared| TxnId::from_wire(&prepared.coordinator)).collect()
+    }
+
     async fn prepare(&self, drafts: &Drafts, id: TxnId, token: u64, executor: &dyn Executor) -> CallResult<()> {
         let mut draft = drafts.take(id, token)?;
         let claim = self.claim_for_prepare(draft.take_footprint(), executor).await?;
@@ -174,11 +179,10 @@ impl Groups {
         Ok(Vec::new())
     }
 
-    async fn ask_for_outcome(&self, leader: &Leader, drafts: &Drafts, id: TxnId, executor: &dyn Executor) {
-        if let Ok(Some(commits)) = self.call(executor, id.coordinator, Call::Outcome(id)).await {
-            // After a failure it is asked for again.
-            let _ = leader.resolve(drafts, id, commits).await;
-        }
+    /// Returns whether the transaction is being resolved. If not, it is asked for again.
+    async fn ask_for_outcome(&self, leader: &Leader, drafts: &Drafts, id: TxnId, executor: &dyn Executor) -> bool {
+        let Ok(Some(commits)) = self.call(executor, id.coordinator, Call::Outcome(id)).await else { return false };
+        leader.resolve(drafts, id, commits).await.is_ok()
     }
 
     pub(crate) async fn ask_for_outcomes(
@@ -187,9 +191,13 @@ impl Groups {
         drafts: &Drafts,
         executor: &dyn Executor,
     ) -> CallResult {
-        let intents = leader.client.intents();
-        let ids = intents.blocking().filter_map(|prepared| TxnId::from_wire(&prepared.coordinator));
-        join_all(ids.map(|id| self.ask_for_outcome(leader, drafts, id, executor))).await;
+        let settle = |id| async move {
+            if self.ask_for_outcome(leader, drafts, id, executor).await {
+                // The coordinator's own rollback may be in flight. If that stalls, readers meet the intent.
+                let _ = leader.poll(self.failover_ns(), executor, || !leader.blocking_ids().contains(&id)).await;
+            }
+        };
+        join_all(leader.blocking_ids().into_iter().map(settle)).await;
         Ok(Vec::new())
     }
 

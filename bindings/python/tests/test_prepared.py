@@ -56,6 +56,18 @@ def test_a_failed_prepare_commits_nothing(db: corering.Database) -> None:
     assert (db.get(b"k"), db.prepared()) == (None, [])
 
 
+def test_a_failed_prepare_holds_no_key(db: corering.Database) -> None:
+    for attempt in range(60):
+        with db.transaction() as tx:
+            tx.get(b"stale")
+            for key in b"abcdef":
+                tx.put(bytes([key]), b"1")
+            db.put(b"stale", b"%d" % attempt)
+            with pytest.raises(corering.ConflictError):
+                tx.prepare(f"failed {attempt}")
+        assert list(db.scan(b"")) == [(b"stale", b"%d" % attempt)]
+
+
 def test_a_message_is_sent_by_the_commit(db: corering.Database) -> None:
     queue = db.queue("q")
     for name, resolve in [(b"dropped", db.rollback_prepared), (b"sent", db.commit_prepared)]:
