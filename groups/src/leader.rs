@@ -57,6 +57,8 @@ pub struct Leader {
     /// [`Environment::start_serving`](crate::Environment::start_serving) sets it for a data group.
     pub participant: OnceLock<Box<dyn Participant>>,
     grow: Event,
+    /// Whether an attempt to grow is requested or running.
+    is_growing: AtomicBool,
     pub(crate) is_split_blocked: AtomicBool,
     pub(crate) split_refusal: Mutex<Option<String>>,
 }
@@ -90,6 +92,7 @@ impl Leader {
             coordinator,
             participant,
             grow,
+            is_growing: AtomicBool::new(false),
         }
     }
 
@@ -114,10 +117,13 @@ impl Groups {
         if self.root.raft.feature_level() < FeatureLevel::GROUPS {
             return Err("all nodes must run a release that supports groups");
         }
-        if self.root.leader().is_some_and(|leader| leader.client.has_intents()) {
+        // An attempt may still succeed, so nothing is refused until it has ended.
+        let Some(leader) = self.root.leader().filter(|it| !it.is_growing.load(Ordering::SeqCst)) else { return Ok(()) };
+        if leader.client.has_intents() {
             return Err("all prepared transactions must be committed or rolled back first");
         }
-        self.root.leader().inspect(|leader| leader.grow.set());
+        leader.is_growing.store(true, Ordering::SeqCst);
+        leader.grow.set();
         Ok(())
     }
 
@@ -218,6 +224,7 @@ impl Groups {
             if leader.client.slots().is_none() && self.prepare_split(leader, executor).await {
                 return Resignation::Split([SlotRange::EMPTY, SlotRange::ALL]);
             }
+            leader.is_growing.store(false, Ordering::SeqCst);
         }
     }
 

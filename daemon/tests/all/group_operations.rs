@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use corering_proof::disk::{DiskSpec, SmallDisk};
 use corering_resp::Value;
@@ -508,6 +508,37 @@ fn growth_takes_open_files_from_idle_clients_and_ends_before_the_last() {
     until("a split is refused", || log().contains("needs a higher limit of open files"));
     split.kill().and_then(|()| split.wait()).unwrap();
     until("it serves", || Client::connect(cluster.port(0)).try_call(&["SET", "a", "1"]).is_ok_and(|it| !it.is_error()));
+}
+
+#[test]
+fn a_cluster_that_refuses_to_grow_does_not_grow() {
+    // An attempt takes two sevenths of the failover timeout, and so outlasts the transaction below.
+    let mut cluster = Cluster::unstarted(&["--groups-per-node", "1", "--failover", "4000"]);
+    cluster.start(0, &[]);
+    cluster.invitation("start");
+    cluster.await_voters(1);
+    let (port, pause) = (cluster.port(0), |ms| std::thread::sleep(Duration::from_millis(ms)));
+    until("the cluster grows", || {
+        let result = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let mut client = Client::connect(port);
+                let id = client.text("TX.BEGIN");
+                client.ok(&format!("TX.SET {id} a 1"));
+                pause(300);
+                // It fails if the cluster has grown by now.
+                client.cmd(&format!("TX.PREPARE {id} t{id}"));
+                pause(500);
+                until("it is rolled back", || !client.cmd(&format!("TX.ROLLBACKPREPARED t{id}")).is_error());
+            });
+            pause(50);
+            cluster.run(&["cluster", "grow"])
+        });
+        if let Err(refusal) = &result {
+            pause(1500);
+            assert!(!cluster.logs().contains("has given the slots"), "{refusal}");
+        }
+        result.is_ok()
+    });
 }
 
 #[test]
