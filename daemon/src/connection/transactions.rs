@@ -52,10 +52,8 @@ pub struct InteractiveTx {
     registration: Option<Registration>,
     /// The conflict that ended it between two commands. The next one reports it.
     conflict: Option<CommandError>,
-    /// The notifications to publish after the commit.
-    notifications: Vec<Notification>,
-    /// Those of each deferred call. They are known once the commit has run it.
-    call_notifications: Vec<Arc<Mutex<Vec<Notification>>>>,
+    /// What each write publishes after the commit. For a deferred call, the commit fills it in.
+    notifications: Vec<Arc<Mutex<Vec<Notification>>>>,
     savepoints: Vec<(Savepoint, usize)>,
 }
 
@@ -84,7 +82,7 @@ impl InteractiveTx {
 
     fn record_notification(&mut self, notifies: bool, build: impl FnOnce() -> Notification) {
         if notifies {
-            self.notifications.push(build());
+            self.notifications.push(Arc::new(Mutex::new(vec![build()])));
         }
     }
 
@@ -121,7 +119,7 @@ impl InteractiveTx {
         let notifications = Arc::new(Mutex::new(Vec::new()));
         let slot = Arc::clone(&notifications);
         self.check_open()?.call(call.map(move |(_, notifications)| *slot.lock() = notifications))?;
-        self.call_notifications.push(notifications);
+        self.notifications.push(notifications);
         Ok(())
     }
 
@@ -163,12 +161,11 @@ impl InteractiveTx {
     pub fn commit(&mut self) -> Result<Pending<CommitTs>, CommandError> {
         self.start_commit()?;
         let notifications = std::mem::take(&mut self.notifications);
-        let of_calls = std::mem::take(&mut self.call_notifications);
         let shared = self.registration.as_ref().map(|registration| Arc::clone(&registration.shared));
         Ok(self.transaction.commit().then(move |commit| {
             if let Some(shared) = shared {
-                let of_calls = of_calls.iter().flat_map(|slot| std::mem::take(&mut *slot.lock()));
-                of_calls.chain(notifications).for_each(|notification| notification.publish(&shared.services));
+                let in_order = notifications.iter().flat_map(|slot| std::mem::take(&mut *slot.lock()));
+                in_order.for_each(|notification| notification.publish(&shared.services));
                 shared.services.blocked_clients.wake_all_consumers();
             }
             Ok(commit)
@@ -215,7 +212,6 @@ impl Transactions {
             registration,
             conflict: None,
             notifications,
-            call_notifications: Vec::new(),
             span: None,
             savepoints,
         });

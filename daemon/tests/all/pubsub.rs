@@ -239,6 +239,21 @@ fn guarded_writes_and_conditional_deletes_are_events_too() {
 }
 
 #[test]
+fn the_last_event_of_a_transaction_describes_its_key() {
+    let server = Server::start(&["--notify-keyspace-events", "Kg$"]);
+    let (mut client, mut subscriber) = (server.client(), server.client());
+    subscriber.cmd("SUBSCRIBE __keyspace@0__:k");
+    let id = client.text("TX.BEGIN");
+    client.ok(&format!("TX.SET {id} k 1"));
+    client.ok(&format!("TX.CALL {id} CACHE.INVALIDATE k"));
+    client.integer(&format!("TX.COMMIT {id}"));
+    client.cmd("PUBLISH __keyspace@0__:k end");
+    let events = std::iter::repeat_with(|| next(&mut subscriber, 1).concat());
+    let last = events.take_while(|event| !event.ends_with("end\\r\\n")).last().unwrap();
+    assert!(last.ends_with("del\\r\\n"), "{last}");
+}
+
+#[test]
 fn a_message_is_in_order_with_replies() {
     let server = Server::start(&["--shards", "2"]);
     for protocol in [2, 3] {
