@@ -204,7 +204,8 @@ pub unsafe extern "C" fn corering_open(
 /// return CLOSED from now on, and must still be freed. Calls in progress on other threads finish
 /// first, with their result or with CLOSED. In a forked child, closing an inherited handle does not
 /// affect the parent. Closing a connected or shared database does not sync another process's engine.
-/// Otherwise the operations that its queues have accepted are executed first.
+/// The operations that queues have accepted are executed first. A handle without a connection waits
+/// up to 5 s for one; after that, or if it breaks, only their completions tell their outcome.
 ///
 /// Owns: the handle becomes invalid.
 /// Writes: nothing.

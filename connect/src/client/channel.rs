@@ -97,6 +97,17 @@ impl State {
         self.calls.open.is_empty() && self.buffer.is_some()
     }
 
+    /// Whether a queue's recent write waits for a link. Its program may never look at the outcome.
+    fn has_unsent_writes(&self, now: Instant) -> bool {
+        let is_write = |entry: &Entry| {
+            entry.effect == Effect::Receipted
+                && entry.wait_until == Some(entry.started)
+                && now < entry.started + ROUND_TIMEOUT
+                && Request::from_wire(&entry.request).is_some_and(|request| !request.is_release())
+        };
+        self.link.is_err() && self.calls.callbacks.keys().filter_map(|id| self.calls.open.get(id)).any(is_write)
+    }
+
     fn needs_worker(&self) -> bool {
         match &self.link {
             Ok(link) => self.buffer.is_some() && (!self.calls.callbacks.is_empty() || link.has_output()),
@@ -567,8 +578,21 @@ impl Channel {
         self.flush_locked(state);
     }
 
+    /// Gives the worker a round to connect for the writes that queues have accepted.
+    fn await_link(&self) {
+        let began = Instant::now();
+        let until = self.deadline().min(began + ROUND_TIMEOUT);
+        while lock(&self.state).has_unsent_writes(Instant::now()) {
+            if Instant::now() >= until || began.elapsed() > TICK && is_interrupted() {
+                return;
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+    }
+
     /// Ends all waits, lets the other calls finish while the link lasts, and stops the worker.
     pub fn close(self: &Arc<Self>) -> Result<()> {
+        self.await_link();
         if std::mem::replace(&mut lock(&self.state).is_closed, true) {
             return Ok(());
         }

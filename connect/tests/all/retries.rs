@@ -63,6 +63,26 @@ fn enumerate_faults(proxy: &Proxy, db: &Connection) {
 }
 
 #[test]
+fn a_close_connects_for_the_writes_that_it_has_accepted() {
+    Proxy::run(|_, db| {
+        let (unconnected, options) = (db.after_fork().unwrap(), WriteOptions::default());
+        let update = Write::Update {
+            keyspace: KEYS,
+            key: b"n",
+            update: Update::Incr { by: 1, expiry: Expiry::NEVER },
+            session: None,
+        };
+        let incr = || Op { keyspace: KEYS, key: b"n".into(), action: Action::Incr { by: 1, expiry: Expiry::NEVER } };
+        (0..20).for_each(|_| unconnected.pipeline(incr(), Vec::new(), options).on_ready(drop));
+        unconnected.close().unwrap();
+        let unconnected = db.after_fork().unwrap();
+        unconnected.write_batch(Batch::default().push(&update), Vec::new(), options).on_ready(drop);
+        unconnected.close().unwrap();
+        assert_eq!(db.get(KEYS, b"n").unwrap().map(|value| value.bytes), Some("21".into()));
+    });
+}
+
+#[test]
 fn each_write_takes_effect_once_whichever_call_meets_a_fault() {
     Proxy::run(enumerate_faults);
 }
