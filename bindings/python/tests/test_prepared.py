@@ -57,15 +57,15 @@ def test_a_failed_prepare_commits_nothing(db: corering.Database) -> None:
 
 
 def test_a_failed_prepare_holds_no_key(db: corering.Database) -> None:
-    for attempt in range(60):
+    for prefix in (b"%d:" % attempt for attempt in range(150)):
         with db.transaction() as tx:
-            tx.get(b"stale")
-            for key in b"abcdef":
-                tx.put(bytes([key]), b"1")
-            db.put(b"stale", b"%d" % attempt)
+            tx.get(prefix + b"stale")
+            for suffix in (b"a", b"b", b"c", b"d"):
+                tx.put(prefix + suffix, b"1")
+            db.put(prefix + b"stale", b"changed")
             with pytest.raises(corering.ConflictError):
-                tx.prepare(f"failed {attempt}")
-        assert list(db.scan(b"")) == [(b"stale", b"%d" % attempt)]
+                tx.prepare(prefix)
+        assert list(db.scan(prefix)) == [(prefix + b"stale", b"changed")]
 
 
 def test_a_message_is_sent_by_the_commit(db: corering.Database) -> None:
