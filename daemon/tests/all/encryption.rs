@@ -266,6 +266,10 @@ fn groups_and_their_backup_store_no_plaintext() {
 
     let (new, node) = (new_key(home.path(), "new.key"), text(&cluster.dir(0)));
     cluster.nodes.iter_mut().filter_map(Option::take).for_each(|mut node| node.kill());
+    std::fs::copy(cluster.dir(0).join("keyring"), cluster.dir(1).join("keyring")).unwrap();
+    let other = text(&cluster.dir(1));
+    let rotated = corering(&["encryption", "rotate", &other, "--old-key-file", &key, "--new-key-file", &new]);
+    assert!(!rotated.status.success() && format!("{rotated:?}").contains("is another node"), "{rotated:?}");
     for dir in [&node, &backup] {
         run(&["encryption", "rotate", dir, "--old-key-file", &key, "--new-key-file", &new]);
         run(&["check", dir, FLAG, &new]);
