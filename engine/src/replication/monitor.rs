@@ -258,6 +258,9 @@ impl HealthMonitor {
         };
         if !std::mem::replace(&mut own.is_damaged, true) {
             tracing::error!(%error, "this replica has a damaged table; it will be rebuilt from a snapshot once a healthy leader allows it");
+            drop(own);
+            // Before it hands over, or the next leader could hand the group back.
+            self.send(true);
         }
     }
 
