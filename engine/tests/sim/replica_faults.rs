@@ -171,6 +171,13 @@ fn outlast_full_disk(group: &TestCluster, small: usize) -> Result<(), String> {
     }
     machine.set_capacity(None);
     group.wait_until("the replica does not vote again", ClusterState::has_converged)?;
+    // With these tiny memtables, it may take longer to apply its log than a transfer may take.
+    let log = || group.shared.nodes.borrow()[small].as_ref().expect("it has converged").status().log_range;
+    while let (first, last) = log()
+        && last.0 > first.0 + 50
+    {
+        group.wait_until("the replica does not apply its log", |_| log().0 > first)?;
+    }
     transfer_leadership(group, small)?;
     if read(group, keys)? > 0 { Err("values are damaged".to_owned()) } else { converge(group) }
 }
@@ -477,9 +484,13 @@ fn nodes_are_replaced_after_failovers_while_clients_write() {
     let scenario = |group: &TestCluster, rng: &mut Rng| {
         (0..NODES).for_each(|at| group.start_node(at));
         group.wait_until("not all nodes are voters", ClusterState::are_all_voters)?;
-        // Until the change from one voter to three is committed, the first is needed for a quorum.
-        group.run_for(50 * MS)?;
         for _ in 0..3 {
+            // Until a change is complete, it also needs a quorum of the earlier voters.
+            group.wait_until("the change of members does not end", |shared| {
+                let is_changing =
+                    |at: usize| shared.nodes.borrow()[at].as_ref().is_none_or(|it| it.is_changing_members());
+                shared.are_all_voters() && shared.leader().is_some_and(|(at, _)| !is_changing(at))
+            })?;
             let (old, before) = group.shared.leader().expect("a leader was just observed");
             group.crash(old, CrashKind::Machine);
             group.wait_until("no failover", |shared| shared.leader().is_some_and(|(_, now)| now.term > before.term))?;
@@ -491,8 +502,6 @@ fn nodes_are_replaced_after_failovers_while_clients_write() {
                 let Some((_, now)) = shared.leader() else { return false };
                 shared.are_all_voters() && now.members.iter().all(|member| member.id != gone)
             })?;
-            group.run_for(50 * MS)?;
-            group.wait_until("there is no leader", ClusterState::are_all_voters)?;
         }
         converge(group)
     };

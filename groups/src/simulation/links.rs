@@ -108,8 +108,8 @@ fn the_leader_of_the_only_group_finds_the_voter_between_the_ends_of_a_broken_lin
         let root = cluster.root_leader().unwrap();
         let [own, far, middle] = [0, 1, 2].map(|offset| NodeId((root.own_node().unwrap().0 + offset) % 3));
         let successor_after = |failovers: u32| {
-            // A little longer, so that no call coincides with the end of a pause.
-            cluster.run_for(failovers * FAILOVER * 101 / 100);
+            // A node's clock stands still between its events, so each pause must be outlasted by 25 ms.
+            cluster.run_for(failovers * FAILOVER * 104 / 100);
             root.successor_at_broken_link(GroupId::ROOT, |_| true)
         };
         fail_checks(cluster, |_, _| true);

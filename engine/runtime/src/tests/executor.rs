@@ -476,21 +476,23 @@ fn the_foreground_soon_interrupts_a_busy_background() {
     let (_dir, host) = temp_host();
     let mut late_us = on_shard(&host, |executor| {
         Box::pin(async move {
-            let stop = Rc::new(Cell::new(false));
-            let (executor2, stop2) = (Rc::clone(&executor), Rc::clone(&stop));
+            // Only the background's work counts, not the time in which other programs have the processor.
+            let (stop, overdue) = (Rc::new(Cell::new(false)), Rc::new(Cell::new((Instant::now(), 0))));
+            let (executor2, stop2, overdue2) = (Rc::clone(&executor), Rc::clone(&stop), Rc::clone(&overdue));
             let task = async move {
                 while !stop2.get() {
                     let start = Instant::now();
                     while start.elapsed() < Duration::from_micros(20) {}
+                    overdue2.update(|(due, us)| (due, if start > due { us + 20 } else { us }));
                     executor2.yield_now().await;
                 }
             };
             executor.spawn(TaskClass::Background, Box::pin(task));
             let mut late_us = Vec::new();
             for _ in 0..100 {
-                let start = Instant::now();
+                overdue.set((Instant::now() + Duration::from_millis(2), 0));
                 executor.sleep(Duration::from_millis(2)).await;
-                late_us.push((start.elapsed() - Duration::from_millis(2)).as_micros());
+                late_us.push(overdue.get().1);
             }
             stop.set(true);
             late_us
