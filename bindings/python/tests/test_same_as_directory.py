@@ -1,6 +1,6 @@
 """Random calls give the same results on every backend as on a directory with one shard.
 
-CORERING_TEST_SEQUENCES=5000 makes so many sequences, and CORERING_TEST_SEED others.
+CORERING_TEST_SEQUENCES sets the number of sequences, and CORERING_TEST_SEED the random seed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from .backends import ONE_GROUP
 
 SEQUENCES = int(os.environ.get("CORERING_TEST_SEQUENCES", "200"))
 SEED = os.environ.get("CORERING_TEST_SEED", "")
-#: The data is deleted after so many sequences.
+#: Number of sequences after which the data is deleted.
 ROUND = 50
 #: The tags lie in different quarters of the slots.
 KEYS = [b"a", b"b", b"c", b"d", b"{a}1", b"{a}2", b"{b}1", b"{d}1"]

@@ -1,6 +1,6 @@
 """A grown cluster gives the replies of a single server, and ends with the same data.
 
-CORERING_TEST_SEQUENCES=5000 sends so many sequences, and CORERING_TEST_SEED others.
+CORERING_TEST_SEQUENCES sets the number of sequences, and CORERING_TEST_SEED the random seed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from wire import Wire, plain
 
 SEQUENCES = int(os.environ.get("CORERING_TEST_SEQUENCES", "300"))
 SEED = os.environ.get("CORERING_TEST_SEED", "")
-#: The data is replaced after so many sequences.
+#: Number of sequences after which the data is replaced.
 ROUND = 20
 READS = {
     "string": ["GET"], "list": ["LRANGE", 0, -1], "set": ["SMEMBERS"], "zset": ["ZRANGE", 0, -1, "WITHSCORES"], "hash": ["HGETALL"],
