@@ -120,6 +120,11 @@ fn pause(failures: u32) -> Duration {
     Duration::from_micros((1000 + random() % 1000) << failures.min(6))
 }
 
+/// A quick close finishes even beside an interrupt.
+fn must_stop_closing(began: Instant) -> bool {
+    began.elapsed() > TICK && is_interrupted()
+}
+
 impl Channel {
     pub fn new(dialer: Dialer) -> Result<Arc<Channel>> {
         Channel::with(dialer, Arc::default(), 0..SLOTS)
@@ -583,7 +588,7 @@ impl Channel {
         let began = Instant::now();
         let until = self.deadline().min(began + ROUND_TIMEOUT);
         while lock(&self.state).has_unsent_writes(Instant::now()) {
-            if Instant::now() >= until || began.elapsed() > TICK && is_interrupted() {
+            if Instant::now() >= until || must_stop_closing(began) {
                 return;
             }
             thread::sleep(Duration::from_millis(1));
@@ -602,7 +607,7 @@ impl Channel {
         while state.link.is_ok() && !state.calls.open.is_empty() && Instant::now() < deadline {
             drop(self.read(state, false));
             thread::sleep(Duration::from_micros(100));
-            let must_end = began.elapsed() > TICK && is_interrupted();
+            let must_end = must_stop_closing(began);
             state = lock(&self.state);
             if must_end {
                 break;
