@@ -105,7 +105,13 @@ impl NodeDir {
         Ok(encrypted_record::encode(self.local_cipher()?.as_ref(), Path::new(NODE_FILE), content).into_owned())
     }
 
-    pub fn decode_node_file(&self, stored: Vec<u8>) -> Result<Vec<u8>> {
+    /// Why the file `node` is damaged or does not fit the keyring, if so. Ignores all other problems.
+    pub fn node_file_damage(&self) -> Option<Error> {
+        let decoded = self.decode_node_file(std::fs::read(self.join(NODE_FILE)).ok()?);
+        decoded.err().filter(|error| matches!(error, Error::Corrupt { .. }))
+    }
+
+    pub(crate) fn decode_node_file(&self, stored: Vec<u8>) -> Result<Vec<u8>> {
         if self.is_encrypted() && !encrypted_record::is_encrypted(&stored) && !self.join(KEYRING_FILE).exists() {
             return Err(KeyMismatch::NotEncrypted.error(self));
         }

@@ -9,7 +9,6 @@ use clap::{Arg, ArgGroup, ArgMatches, Command};
 use corering_cluster::identity::{hex, random_bytes};
 use corering_cluster::node_dir::NodeDir;
 use corering_engine::encryption::{EncryptionKey, rotate_key, unlock_dir};
-use corering_engine::layout::NODE_FILE;
 use corering_engine::salvage::{ConversionKeys, convert};
 use corering_exec::config::{Settings, key_file};
 use corering_exec::exit::{self, Failure};
@@ -93,11 +92,7 @@ fn run_rotate(matches: &ArgMatches) -> Result<(), Failure> {
     let node = NodeDir::new(&dir, Some(old.clone()));
     let _lock = node.exclude_node()?;
     // With another node's keyring, it would start with neither key. `rotate_key` reports other problems.
-    if let Ok(stored) = std::fs::read(dir.join(NODE_FILE))
-        && let Err(error @ corering_engine::Error::Corrupt { .. }) = node.decode_node_file(stored)
-    {
-        return Err(error.into());
-    }
+    node.node_file_damage().map_or(Ok(()), Err)?;
     rotate_key(&dir, &old, &new)?;
     exit::print(format_args!("{} now opens with the new key only\n", dir.display()))
 }

@@ -90,8 +90,7 @@ pub fn run_check(matches: &ArgMatches) -> Result<(), Failure> {
     }
     // The engine has already reported a damaged keyring.
     if report.damages.is_empty()
-        && let Ok(stored) = std::fs::read(dir.join(NODE_FILE))
-        && let Err(Error::Corrupt { path, offset, what }) = NodeDir::new(dir.clone(), key).decode_node_file(stored)
+        && let Some(Error::Corrupt { path, offset, what }) = NodeDir::new(dir.clone(), key).node_file_damage()
     {
         report.damages.push(check::Damage { path, offset, what });
     }
