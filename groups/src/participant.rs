@@ -92,12 +92,8 @@ impl Leader {
         Ok(self.participant.get().ok_or(CallError::Unavailable)?.new_draft())
     }
 
+    /// Also has those whose resolve is not visible yet. A second resolve waits for the first.
     fn prepared_ids(&self) -> BTreeSet<TxnId> {
-        self.client.intents().list().filter_map(|prepared| TxnId::from_wire(&prepared.coordinator)).collect()
-    }
-
-    /// Also has those whose resolve is not visible yet.
-    fn blocking_ids(&self) -> BTreeSet<TxnId> {
         self.client.intents().blocking().filter_map(|prepared| TxnId::from_wire(&prepared.coordinator)).collect()
     }
 
@@ -179,10 +175,11 @@ impl Groups {
         Ok(Vec::new())
     }
 
-    /// Returns whether the transaction is being resolved. If not, it is asked for again.
-    async fn ask_for_outcome(&self, leader: &Leader, drafts: &Drafts, id: TxnId, executor: &dyn Executor) -> bool {
-        let Ok(Some(commits)) = self.call(executor, id.coordinator, Call::Outcome(id)).await else { return false };
-        leader.resolve(drafts, id, commits).await.is_ok()
+    /// After a failure the transaction stays, and is asked for again.
+    async fn ask_for_outcome(&self, leader: &Leader, drafts: &Drafts, id: TxnId, executor: &dyn Executor) {
+        if let Ok(Some(commits)) = self.call(executor, id.coordinator, Call::Outcome(id)).await {
+            let _ = leader.resolve(drafts, id, commits).await;
+        }
     }
 
     pub(crate) async fn ask_for_outcomes(
@@ -191,13 +188,7 @@ impl Groups {
         drafts: &Drafts,
         executor: &dyn Executor,
     ) -> CallResult {
-        let settle = |id| async move {
-            if self.ask_for_outcome(leader, drafts, id, executor).await {
-                // The coordinator's own rollback may be in flight. If that stalls, readers meet the intent.
-                let _ = leader.poll(self.failover_ns(), executor, || !leader.blocking_ids().contains(&id)).await;
-            }
-        };
-        join_all(leader.blocking_ids().into_iter().map(settle)).await;
+        join_all(leader.prepared_ids().into_iter().map(|id| self.ask_for_outcome(leader, drafts, id, executor))).await;
         Ok(Vec::new())
     }
 
