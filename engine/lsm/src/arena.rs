@@ -174,10 +174,10 @@ impl ChunkPool {
     }
 
     /// The length of a memtable's chunks once they stop doubling. A memtable leaves part of its
-    /// last chunk unused, so a chunk is at most a quarter of a small memtable. The pool holds two
+    /// last chunk unused, so a chunk is at most a quarter of a small memtable. The pool holds four
     /// memtables' worth.
     fn chunk_len_max(&self) -> usize {
-        match self.bytes_max / 8 {
+        match self.bytes_max / 16 {
             0 => CHUNK_LEN_MAX,
             quarter => (1 << quarter.ilog2()).clamp(CHUNK_LEN_SMALL, CHUNK_LEN_MAX),
         }
@@ -253,7 +253,9 @@ impl ChunkPool {
     fn recycle(&self, mut chunk: Chunk) {
         let mut state = lock(&self.state);
         let (len, bytes) = (chunk.layout.size(), state.bytes());
-        if len >= CHUNK_LEN_SMALL && state.busy && bytes + len <= self.bytes_max {
+        // The length of a large value's chunk may never be requested again.
+        let bytes_max = if len.is_power_of_two() { self.bytes_max } else { self.bytes_max / 4 * 3 };
+        if len >= CHUNK_LEN_SMALL && state.busy && bytes + len <= bytes_max {
             chunk.zeroed = false;
             state.chunks.push(chunk);
         }
@@ -452,7 +454,7 @@ mod tests {
     #[test]
     #[cfg_attr(miri, ignore = "large chunks are mapped, which miri does not do")]
     fn the_first_largest_chunk_is_preallocated() {
-        let pool = Arc::new(ChunkPool::new(8 * CHUNK_LEN_MAX as u64));
+        let pool = Arc::new(ChunkPool::new(16 * CHUNK_LEN_MAX as u64));
         let (arena, mut bump) = (Arena::new(Arc::clone(&pool)), Bump::default());
         while bump.chunk_len < CHUNK_LEN_SMALL {
             assert!(!pool.preallocate(), "small memtables stay small");

@@ -33,8 +33,9 @@ const PROGRESS_RECORDS: u64 = 1 << 20;
 /// index.
 const KEYS_FOR_ESTIMATE: u64 = 1 << 12;
 
-/// The pool keeps the memory of this many memtables for reuse, which is what one flush frees.
-const MEMTABLES_POOLED: u64 = SEALED_PER_BURST_FLUSH as u64;
+/// The pool keeps the memory of this many memtables for reuse. One flush frees one fewer, but each
+/// of those ends in a partly used chunk.
+const MEMTABLES_POOLED: u64 = SEALED_PER_BURST_FLUSH as u64 + 1;
 
 /// The state of a log replay. See the module documentation.
 pub struct Replay {
