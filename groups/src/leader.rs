@@ -59,6 +59,8 @@ pub struct Leader {
     grow: Event,
     /// Whether an attempt to grow is requested or running.
     is_growing: AtomicBool,
+    /// Whether it writes its memtables before a split, which may take long.
+    is_flushing: AtomicBool,
     pub(crate) is_split_blocked: AtomicBool,
     pub(crate) split_refusal: Mutex<Option<String>>,
 }
@@ -93,6 +95,7 @@ impl Leader {
             participant,
             grow,
             is_growing: AtomicBool::new(false),
+            is_flushing: AtomicBool::new(false),
         }
     }
 
@@ -125,6 +128,11 @@ impl Groups {
         leader.is_growing.store(true, Ordering::SeqCst);
         leader.grow.set();
         Ok(())
+    }
+
+    /// Whether an attempt to [grow](Groups::grow) has found all voters ready, and now waits for the disk.
+    pub fn is_flushing_to_grow(&self) -> bool {
+        self.root.leader().is_some_and(|leader| leader.is_flushing.load(Ordering::SeqCst))
     }
 
     /// Whether a group with these slots may lose or discard a replica (law 20).
@@ -182,10 +190,13 @@ impl Groups {
             !leader.raft.is_changing_members()
                 && status.members.iter().all(|it| !it.is_voter || self.is_caught_up(&status, recent, it))
         };
-        are_all_caught_up().await
-            && leader.raft.propose(leader.term, SplitEntry::Flush.to_entry()).is_ok()
-            && leader.client.flush_memtables().await.is_ok()
-            && are_all_caught_up().await
+        if !are_all_caught_up().await || leader.raft.propose(leader.term, SplitEntry::Flush.to_entry()).is_err() {
+            return false;
+        }
+        leader.is_flushing.store(true, Ordering::SeqCst);
+        let is_ready = leader.client.flush_memtables().await.is_ok() && are_all_caught_up().await;
+        leader.is_flushing.store(is_ready, Ordering::SeqCst);
+        is_ready
     }
 
     /// Returns false, and reports why, if a prepared transaction keeps the group from splitting.

@@ -542,6 +542,17 @@ fn a_cluster_that_refuses_to_grow_does_not_grow() {
 }
 
 #[test]
+fn grow_reports_its_flush_as_progress_which_has_no_timeout() {
+    // After the flush, it waits a seventh of the failover timeout for the voters.
+    let mut cluster = Cluster::unstarted(&["--groups-per-node", "1", "--failover", "14000"]);
+    cluster.start(0, &[]);
+    cluster.invitation("start");
+    cluster.await_voters(1);
+    let output = cluster.run(&["cluster", "grow"]).unwrap();
+    assert!(output.contains("in progress: writing the memtables to disk"), "{output}");
+}
+
+#[test]
 fn the_status_of_one_group_names_a_node_with_another_number_of_replicas() {
     let mut cluster = first_node(&[], &[], |_| ());
     join(&mut cluster, 1, &["--replicas", "5"]);

@@ -81,6 +81,10 @@ fn grow(node: &Node) -> Result<String, Refusal> {
             return Err(Refusal::Wait("the nodes do not share their users and settings yet".to_owned()));
         }
         groups.grow().map_err(|reason| Refusal::Refused(reason.to_owned()))?;
+        // The command must not give up on an attempt that will succeed.
+        if groups.is_flushing_to_grow() {
+            return Err(Refusal::Wait(format!("{IN_PROGRESS}writing the memtables to disk")));
+        }
         return Err(Refusal::Wait("the cluster grows only while all voters respond and are up to date".to_owned()));
     }
     await_leaders(groups)?;
