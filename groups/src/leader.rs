@@ -253,8 +253,15 @@ impl Groups {
     }
 
     fn leave_broken_link(&self, leader: &Leader, recent: LogIndex) -> Option<Resignation> {
-        let is_fit = |member: &Member| self.is_fit(leader, &leader.raft.status(), recent, member);
-        self.successor_at_broken_link(leader.group, is_fit).map(|it| Resignation::Transfer(Some(it)))
+        let can_lead = |member: &Member| {
+            let status = leader.raft.status();
+            self.is_fit(leader, &status, recent, member) && !self.lagging(leader, &status).contains(&member.id)
+        };
+        self.successor_at_broken_link(leader.group, can_lead).map(|it| Resignation::Transfer(Some(it)))
+    }
+
+    fn lagging(&self, leader: &Leader, status: &RaftStatus) -> Vec<ReplicaId> {
+        self.replica(leader.group).map(|local| local.monitor.lagging(status)).unwrap_or_default()
     }
 
     /// Whether a replica may lead, or count for a quorum. A damaged one would hand the group back
@@ -307,7 +314,7 @@ impl Groups {
             let cleaned = without_strays(&status.members, order, self.config.replicas);
             stray_ticks = if cleaned.is_some() { stray_ticks + 1 } else { 0 };
             let is_fit = |member: &Member| self.is_fit(leader, &status, recent, member);
-            let step = order.and_then(|order| next_step(&status, order, is_fit));
+            let step = order.and_then(|order| next_step(&status, order, &self.lagging(leader, &status), is_fit));
             match step.or(cleaned.filter(|_| stray_ticks > STRAY_TICKS).map(Step::Change)) {
                 Some(Step::Transfer(to)) if !leader.is_backing_up() => return Resignation::Transfer(Some(to)),
                 // If Raft rejects it, the next round tries again.

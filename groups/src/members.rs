@@ -15,18 +15,25 @@ pub enum Step {
     Transfer(ReplicaId),
 }
 
-pub fn next_step(status: &RaftStatus, order: Order, is_caught_up: impl Fn(&Member) -> bool) -> Option<Step> {
+/// A transfer waits while its target is `lagging`.
+pub fn next_step(
+    status: &RaftStatus,
+    order: Order,
+    lagging: &[ReplicaId],
+    is_caught_up: impl Fn(&Member) -> bool,
+) -> Option<Step> {
     let mut ready = status.members.iter().filter(|member| member.id != status.id && is_caught_up(member));
+    let mut successors = ready.clone().filter(|member| member.is_voter && !lagging.contains(&member.id));
     match order {
         Order::Split(_) | Order::Move(Move { from: None, .. }) => None,
-        Order::Lead { to, .. } => ready.find(|it| it.node == to && it.is_voter).map(|it| Step::Transfer(it.id)),
+        Order::Lead { to, .. } => successors.find(|it| it.node == to).map(|it| Step::Transfer(it.id)),
         Order::Move(Move { from: Some(from), to, .. }) => {
             let has_voter = |node| status.members.iter().any(|member| member.node == node && member.is_voter);
             let new = ready.clone().find(|member| member.node == to && !has_voter(to))?;
             let leads = status.members.iter().any(|member| member.node == from && member.id == status.id);
             // The removal of the leader would cost an election timeout.
-            if let Some(successor) = ready.find(|member| member.is_voter && leads) {
-                return Some(Step::Transfer(successor.id));
+            if leads && ready.any(|member| member.is_voter) {
+                return successors.next().map(|successor| Step::Transfer(successor.id));
             }
             let mut next: Members = status.members.iter().filter(|member| member.node != from).cloned().collect();
             next.iter_mut().for_each(|member| member.is_voter |= member.id == new.id && has_voter(from));
@@ -45,4 +52,42 @@ pub fn without_strays(members: &Members, order: Option<Order>, replicas: usize) 
     };
     let next: Members = members.iter().filter(is_wanted).cloned().collect();
     (voters().count() >= replicas && next.len() < members.len()).then_some(next)
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_engine::raft::{LogIndex, Term};
+    use corering_engine::runtime::peers::NodeId;
+
+    use super::*;
+    use crate::GroupId;
+
+    #[test]
+    fn no_order_transfers_the_leadership_to_a_lagging_replica() {
+        let member = |n: u16| Member { id: ReplicaId(n.into()), node: NodeId(n), is_voter: n < 3, metadata: [].into() };
+        let status = RaftStatus {
+            id: ReplicaId(0),
+            term: Term(1),
+            leader: Some(ReplicaId(0)),
+            members: (0..4).map(member).collect(),
+            log_range: (LogIndex::ZERO, LogIndex::ZERO),
+            durable_index: LogIndex::ZERO,
+            commit_index: LogIndex::ZERO,
+            match_indexes: Vec::new(),
+            since_last_contact: Vec::new(),
+        };
+        let lead = Order::Lead { group: GroupId(0), to: NodeId(1) };
+        let leave = Order::Move(Move { group: GroupId(0), from: Some(NodeId(0)), to: NodeId(3) });
+        for (order, lagging, target) in [
+            (lead, &[2][..], Some(1)),
+            (lead, &[1], None),
+            (leave, &[], Some(1)),
+            (leave, &[1], Some(2)),
+            (leave, &[1, 2], None),
+        ] {
+            let ids = Vec::from_iter(lagging.iter().copied().map(ReplicaId));
+            let expected = target.map(|id| Step::Transfer(ReplicaId(id)));
+            assert_eq!(next_step(&status, order, &ids, |_| true), expected, "{order:?} beside {lagging:?}");
+        }
+    }
 }

@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use corering_engine::raft::{Member, RaftGroup as _, RaftStatus, ReplicaId};
 use corering_groups::GroupId;
@@ -16,6 +16,8 @@ use super::node::Node;
 use super::node_info::is_drained;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+/// How long `cluster lead` waits for its target to apply the log.
+const APPLY_WAIT_MAX: Duration = Duration::from_secs(10);
 pub const ALREADY_THE_LEADER: &str = "that node is already the leader";
 
 /// Finishes the running commands. The engine runs no others in this term.
@@ -31,9 +33,11 @@ fn candidates<'a>(node: &Node, status: &'a RaftStatus) -> impl Iterator<Item = &
 
 /// The best candidate for leadership. A drained node is chosen only if there is no other.
 pub fn best_successor<'a>(node: &Node, status: &'a RaftStatus) -> Option<&'a Member> {
+    let lagging = node.root.monitor.lagging(status);
     candidates(node, status).max_by_key(|member| {
         (
             !is_drained(member),
+            !lagging.contains(&member.id),
             members::match_index(status, member.id),
             Reverse(members::since_last_contact(status, member.id)),
         )
@@ -42,7 +46,9 @@ pub fn best_successor<'a>(node: &Node, status: &'a RaftStatus) -> Option<&'a Mem
 
 /// Hands over to a better connected voter, if this node leads the only group. Several groups do so themselves.
 pub(super) fn leave_broken_link(node: &Arc<Node>, status: &RaftStatus) {
-    let is_candidate = |member: &Member| candidates(node, status).any(|it| it.id == member.id);
+    let is_candidate = |member: &Member| {
+        candidates(node, status).any(|it| it.id == member.id) && !node.root.monitor.lagging(status).contains(&member.id)
+    };
     if status.leader == Some(status.id)
         && !node.groups.is_grown()
         && let Some(successor) = node.groups.successor_at_broken_link(GroupId::ROOT, is_candidate)
@@ -57,26 +63,40 @@ pub fn successor(node: &Node) -> Option<ReplicaId> {
     best_successor(node, &node.root_group.status()).map(|member| member.id)
 }
 
-/// Starts a leadership transfer to the named node.
+/// Starts a leadership transfer to the named node, once that has applied its log.
 pub fn start_by_name(node: &Arc<Node>, name: &str) -> Result<(), String> {
-    let status = node.root_group.status();
-    let successor = members::find(&status, name)?;
+    let deadline = Instant::now() + APPLY_WAIT_MAX;
+    loop {
+        let status = node.root_group.status();
+        let successor = eligible_successor(node, &status, name)?;
+        if !node.root.monitor.lagging(&status).contains(&successor.id) {
+            return start(node, successor.id);
+        }
+        if Instant::now() >= deadline {
+            return Err(format!("node {} cannot become the leader yet: it is still applying its log", successor.node));
+        }
+        std::thread::sleep(RETRY_INTERVAL);
+    }
+}
+
+fn eligible_successor<'a>(node: &Node, status: &'a RaftStatus, name: &str) -> Result<&'a Member, String> {
+    let successor = members::find(status, name)?;
     if successor.id == status.id {
         return Err(ALREADY_THE_LEADER.to_owned());
     }
     if is_drained(successor) {
         return Err(format!("node {} is drained: run `corering cluster resume` first", successor.node));
     }
-    if node.root.monitor.damaged(&status).contains(&successor.id) {
+    if node.root.monitor.damaged(status).contains(&successor.id) {
         return Err(format!("node {} cannot become the leader: it has a damaged table", successor.node));
     }
     if node.groups.nodes_with_faulty_disks().contains(&successor.node) {
         return Err(format!("node {} cannot become the leader: its disk is faulty", successor.node));
     }
-    if candidates(node, &status).all(|other| other.id != successor.id) {
+    if candidates(node, status).all(|other| other.id != successor.id) {
         return Err(format!("node {} cannot become the leader: it is not a voter or does not respond", successor.node));
     }
-    start(node, successor.id)
+    Ok(successor)
 }
 
 /// Starts the transfer on a new thread, because the caller may be one of the clients that it waits

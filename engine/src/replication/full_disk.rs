@@ -91,7 +91,18 @@ mod tests {
         };
         let reports = Vec::from_iter(replicas.iter().map(|(id, (_, multiple))| {
             let (from, headroom) = (ReplicaId(*id), 100 * multiple.parse::<u64>().unwrap());
-            (node(*id), HealthReport { from, applied: last, headroom, resume: 100, is_damaged: false, rebuild: None })
+            (
+                node(*id),
+                HealthReport {
+                    from,
+                    applied: last,
+                    headroom,
+                    resume: 100,
+                    is_damaged: false,
+                    is_opening: false,
+                    rebuild: None,
+                },
+            )
         }));
         let disks = Disks { status: &status, reports: &reports };
         let stopping = Vec::from_iter(replicas.iter().filter(|(_, (role, _))| *role == "S").map(|(id, _)| node(*id)));

@@ -316,6 +316,7 @@ async fn run_event_loop(context: Rc<LeaderContext>, resign: Arc<Event>, complete
     let reason = ended.as_ref().err().map_or_else(|| "another replica is the leader".to_owned(), Error::to_string);
     // The tables forget their damage when they are reopened.
     context.report_damage();
+    context.monitor.iter().for_each(|monitor| monitor.note_closing());
     context.reads.iter().for_each(|reads| reads.step_down());
     context.entries.step_down(&reason);
     completer.complete(ended);

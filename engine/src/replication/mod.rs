@@ -11,6 +11,7 @@
 //! another, as they would replay a write-ahead log. A failover finishes the recovery, by the same
 //! steps as after a crash.
 
+mod apply_lag;
 mod follower;
 pub mod format;
 mod full_disk;

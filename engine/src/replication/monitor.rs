@@ -1,8 +1,9 @@
-//! Exchanges health reports between the replicas of a group: free disk space, and damage in tables.
+//! Exchanges health reports between the replicas of a group: free disk space, damage in tables, and
+//! how much of the log is applied.
 //!
 //! Guards: a report counts only if its sender is a member. Reports may be lost or late, so they are
 //! repeated.
-//! Leaves to `space.rs`, `full_disk.rs` and `repair.rs`: what the leader does with them.
+//! Leaves to `space.rs`, `full_disk.rs`, `repair.rs` and `apply_lag.rs`: what the leader does with them.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,6 +20,7 @@ use corering_runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_runtime::{Clock, Executor, Fs, Host, TaskClass};
 use parking_lot::Mutex;
 
+use super::apply_lag::{self, AppliedHistory};
 use super::full_disk::Disks;
 use super::space::SpaceBudget;
 use super::{repair, until_next_period};
@@ -49,6 +51,7 @@ pub struct HealthMonitor {
     own: Mutex<OwnHealth>,
     /// The last report from each node, and its arrival time.
     received: Mutex<BTreeMap<NodeId, (HealthReport, u64)>>,
+    applied_history: Mutex<AppliedHistory>,
     /// Set at each [`TICK`], to wake the follower task.
     pub(super) tick: Event,
 }
@@ -58,6 +61,8 @@ struct OwnHealth {
     /// The last applied entry, and the bytes of log up to it that are not in tables. `None` until
     /// the replica has applied any.
     applied: Option<(LogIndex, u64)>,
+    /// Whether `applied` is from the tables that are open now.
+    is_open: bool,
     is_damaged: bool,
     /// The table in which damage was found last.
     damaged_table: Option<PathBuf>,
@@ -74,7 +79,7 @@ impl HealthMonitor {
         peers: Arc<dyn PeerTransport>,
         raft_options: RaftOptions,
     ) -> Arc<HealthMonitor> {
-        let (own, received, tick) = Default::default();
+        let (own, received, applied_history, tick) = Default::default();
         Arc::new(HealthMonitor {
             group,
             peers,
@@ -85,6 +90,7 @@ impl HealthMonitor {
             entry_bytes_left: u64::MAX.into(),
             own,
             received,
+            applied_history,
             tick,
         })
     }
@@ -96,6 +102,8 @@ impl HealthMonitor {
             for tick in 0u64.. {
                 let Some(monitor) = monitor.upgrade() else { return };
                 monitor.send(tick.is_multiple_of(SLOW_TICKS));
+                let reports = monitor.reports(&monitor.group.status());
+                monitor.applied_history.lock().record(&reports);
                 monitor.tick.set();
                 let pause = monitor.until_tick();
                 drop(monitor);
@@ -158,6 +166,21 @@ impl HealthMonitor {
         let disks = Disks { status, reports: &self.reports(status) };
         let full = disks.ignored_learners().filter(|learner| disks.is_short(learner));
         full.map(|learner| learner.id).chain(self.damaged(status)).chain(self.group.faulty_disks()).collect()
+    }
+
+    /// The replicas that would keep clients waiting if they became the leader. Only a leader's answer is current.
+    pub fn lagging(&self, status: &RaftStatus) -> Vec<ReplicaId> {
+        let reports = self.reports(status);
+        self.applied_history.lock().lagging(&reports)
+    }
+
+    /// For a leader that is still applying its log: the voter that can serve sooner, if there is one.
+    pub(super) fn successor_if_lagging(&self, status: &RaftStatus) -> Option<ReplicaId> {
+        let mut unfit = Some(self.lagging(status)).filter(|lagging| lagging.contains(&status.id))?;
+        let (reports, avoided) = (self.reports(status), [self.full_nodes(), self.stopping()].concat());
+        unfit.extend(status.members.iter().filter(|member| avoided.contains(&member.node)).map(|member| member.id));
+        unfit.extend(self.damaged(status).into_iter().chain(self.group.faulty_disks()));
+        apply_lag::successor(status, &reports, &unfit)
     }
 
     /// Whether every other replica that reports has a damaged table, so that none can provide a
@@ -223,12 +246,12 @@ impl HealthMonitor {
     }
 
     fn own_report(&self, status: &RaftStatus) -> (HealthReport, SpaceBudget) {
-        let OwnHealth { applied, is_damaged, rebuild, .. } = *self.own.lock();
+        let OwnHealth { applied, is_open, is_damaged, rebuild, .. } = *self.own.lock();
         let (applied, unflushed) = applied.unwrap_or((status.commit_index, 0));
         let space = self.space(unflushed);
         let rebuild = rebuild.filter(|_| status.leader == Some(status.id));
         let (headroom, resume) = (space.headroom(), space.resume());
-        (HealthReport { from: status.id, applied, headroom, resume, is_damaged, rebuild }, space)
+        (HealthReport { from: status.id, applied, headroom, resume, is_damaged, is_opening: !is_open, rebuild }, space)
     }
 
     pub(super) fn space(&self, unflushed: u64) -> SpaceBudget {
@@ -247,7 +270,12 @@ impl HealthMonitor {
     }
 
     pub(super) fn note_applied(&self, applied: LogIndex, unflushed: u64) {
-        self.own.lock().applied = Some((applied, unflushed));
+        let mut own = self.own.lock();
+        (own.applied, own.is_open) = (Some((applied, unflushed)), true);
+    }
+
+    pub(super) fn note_closing(&self) {
+        self.own.lock().is_open = false;
     }
 
     pub(super) fn note_damage(&self, error: &Error) {

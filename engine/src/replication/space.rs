@@ -170,7 +170,10 @@ mod tests {
 
     fn report(node: u16, applied: u64, headroom: u64) -> (NodeId, HealthReport) {
         let (from, applied) = (ReplicaId(node.into()), LogIndex(applied));
-        (NodeId(node), HealthReport { from, applied, headroom, resume: 100, is_damaged: false, rebuild: None })
+        (
+            NodeId(node),
+            HealthReport { from, applied, headroom, resume: 100, is_damaged: false, is_opening: false, rebuild: None },
+        )
     }
 
     #[test]

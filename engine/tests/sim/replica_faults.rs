@@ -4,6 +4,7 @@
 
 use std::ops::Range;
 use std::path::Path;
+use std::time::Duration;
 
 use corering_engine::format::mirror_file::MirrorFile;
 use corering_engine::format::superblock::Superblock;
@@ -171,13 +172,6 @@ fn outlast_full_disk(group: &TestCluster, small: usize) -> Result<(), String> {
     }
     machine.set_capacity(None);
     group.wait_until("the replica does not vote again", ClusterState::has_converged)?;
-    // With these tiny memtables, it may take longer to apply its log than a transfer may take.
-    let log = || group.shared.nodes.borrow()[small].as_ref().expect("it has converged").status().log_range;
-    while let (first, last) = log()
-        && last.0 > first.0 + 50
-    {
-        group.wait_until("the replica does not apply its log", |_| log().0 > first)?;
-    }
     transfer_leadership(group, small)?;
     if read(group, keys)? > 0 { Err("values are damaged".to_owned()) } else { converge(group) }
 }
@@ -186,6 +180,26 @@ fn outlast_full_disk(group: &TestCluster, small: usize) -> Result<(), String> {
 fn writes_go_on_beside_one_full_disk_and_its_replica_returns_once_it_has_space() {
     for_each_seed(0..2, |seed| run_with(seed, |group, _| outlast_full_disk(group, 0)));
     for_each_seed(0..2, |seed| run_with(seed, |group, rng| outlast_full_disk(group, 1 + rng.index(2))));
+}
+
+#[test]
+fn a_leader_that_has_yet_to_apply_its_log_hands_over_to_a_voter_that_has() {
+    let scenario = |group: &TestCluster, _: &mut Rng| {
+        start_quiet(group, 0..NODES);
+        group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
+        let absent = (group.shared.leader().expect("it has converged").0 + 1) % NODES;
+        group.crash(absent, CrashKind::Machine);
+        put(group, 0..600)?;
+        group.start_node(absent);
+        group.wait_until("the replica does not store the log", ClusterState::has_converged)?;
+        let began_ns = group.shared.world.now_ns();
+        transfer_leadership(group, absent)?;
+        put(group, 600..601)?;
+        let waited = Duration::from_nanos(group.shared.world.now_ns() - began_ns);
+        if waited > 2000 * MS { Err(format!("clients waited {waited:?}")) } else { converge(group) }
+    };
+    // Every kind of log retention occurs among six seeds.
+    for_each_seed(0..6, |seed| run_with(seed, scenario));
 }
 
 #[test]

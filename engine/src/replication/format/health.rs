@@ -8,8 +8,8 @@
 //!
 //! Reports share the connections of Raft frames (`peer.rs`). Byte 4 is the version there, so a node
 //! that does not know reports drops them. `crc` covers everything after it. `kind` is 1, which lets
-//! a report overtake log entries. Bit 0 of `flags`: a table is damaged. `rebuild` is zero for none.
-//! A decoder ignores other flags and further bytes.
+//! a report overtake log entries. Bit 0 of `flags`: a table is damaged. Bit 1: the tables are not open.
+//! `rebuild` is zero for none. A decoder ignores other flags and further bytes.
 
 use std::ops::Range;
 
@@ -29,6 +29,7 @@ const _: () = assert!(LEN == 48);
 
 const TAG_BYTES: [u8; 2] = [0x80, 1];
 const DAMAGED: u8 = 1;
+const OPENING: u8 = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HealthReport {
@@ -39,6 +40,8 @@ pub struct HealthReport {
     /// Once writes are rejected, they resume at this headroom.
     pub resume: u64,
     pub is_damaged: bool,
+    /// Its tables are not open, as after a start or a lost leadership, so it may have to apply entries again.
+    pub is_opening: bool,
     /// From the leader: this damaged replica is now a learner, and may discard its data to be
     /// rebuilt from a snapshot.
     pub rebuild: Option<ReplicaId>,
@@ -48,7 +51,7 @@ impl HealthReport {
     pub fn encode(&self) -> [u8; LEN] {
         let mut out = [0; LEN];
         out[TAG].copy_from_slice(&TAG_BYTES);
-        out[FLAGS] = if self.is_damaged { DAMAGED } else { 0 };
+        out[FLAGS] = if self.is_damaged { DAMAGED } else { 0 } | if self.is_opening { OPENING } else { 0 };
         let numbers = [self.from.0, self.applied.0, self.headroom, self.resume, self.rebuild.map_or(0, |id| id.0)];
         for (range, number) in [FROM, APPLIED, HEADROOM, RESUME, REBUILD].into_iter().zip(numbers) {
             out[range].copy_from_slice(&number.to_le_bytes());
@@ -69,6 +72,7 @@ impl HealthReport {
             headroom: fixed_u64(frame, HEADROOM),
             resume: fixed_u64(frame, RESUME),
             is_damaged: frame[FLAGS] & DAMAGED != 0,
+            is_opening: frame[FLAGS] & OPENING != 0,
             rebuild: Some(ReplicaId(fixed_u64(frame, REBUILD))).filter(|id| id.0 != 0),
         })
     }
@@ -83,11 +87,21 @@ mod tests {
     #[test]
     fn golden_bytes_and_every_bit_flip() {
         let (from, rebuild) = (ReplicaId(2), Some(ReplicaId(6)));
-        let report = HealthReport { from, applied: LogIndex(3), headroom: 4, resume: 5, is_damaged: true, rebuild };
+        let report = HealthReport {
+            from,
+            applied: LogIndex(3),
+            headroom: 4,
+            resume: 5,
+            is_damaged: true,
+            is_opening: false,
+            rebuild,
+        };
         let bytes = report.encode();
         assert_eq!(bytes[4..24], [0x80, 1, 1, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(bytes[24..], [4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(HealthReport::decode(&bytes), Some(report));
+        let opening = HealthReport { is_opening: true, ..report };
+        assert_eq!((opening.encode()[FLAGS], HealthReport::decode(&opening.encode())), (3, Some(opening)));
         assert!(may_overtake(&bytes) && Frame::decode(&bytes).is_err());
         assert!((0..LEN).all(|len| HealthReport::decode(&bytes[..len]).is_none()));
         for bit in 0..LEN * 8 {
