@@ -25,13 +25,6 @@ const APPENDS_PER_ROUND: u64 = 8;
 /// A disk must be this many times faster to be worth an election.
 const SPEEDUP_MIN: u64 = 4;
 
-/// What a round of the writer task wrote.
-#[derive(Clone, Copy)]
-pub enum WriteKind {
-    OneBatch,
-    Other,
-}
-
 /// Recent write durations. Times are monotonic nanoseconds, which exclude system suspend.
 #[derive(Default)]
 pub struct DiskHealth {
@@ -48,13 +41,14 @@ impl DiskHealth {
         self.write_started_at = Some(now);
     }
 
-    pub fn finish_write(&mut self, now: u64, kind: WriteKind) {
-        let estimate = self.log_write_ns(now);
+    /// The write in progress has so far done one append, and nothing else.
+    pub fn finish_append(&mut self, now: u64) {
+        self.write_ns = self.write_started_at.map_or(0, |write_started_at| now.saturating_sub(write_started_at));
+    }
+
+    pub fn finish_write(&mut self, now: u64) {
+        self.write_ns = self.log_write_ns(now);
         let took = self.write_started_at.take().map_or(0, |write_started_at| now.saturating_sub(write_started_at));
-        self.write_ns = match kind {
-            WriteKind::OneBatch => took,
-            WriteKind::Other => estimate,
-        };
         if took >= SLOW_WRITE {
             self.slow_writes.push_back(now);
         }
@@ -107,7 +101,7 @@ mod tests {
         let mut health = DiskHealth::default();
         let write = |health: &mut DiskHealth, at: u64, took: u64| {
             health.start_write(at * MS);
-            health.finish_write((at + took) * MS, WriteKind::OneBatch);
+            health.finish_write((at + took) * MS);
             health.is_slow((at + took) * MS)
         };
         assert_eq!([0, 1_000, 2_000].map(|at| write(&mut health, at, 250)), [false, false, true]);
@@ -118,6 +112,17 @@ mod tests {
             !health.is_slow(40_999 * MS) && health.is_slow(41_000 * MS),
             "a write that has not returned counts as a stall"
         );
+    }
+
+    #[test]
+    fn the_cleanup_after_an_append_does_not_change_its_duration() {
+        for round_ms in [300, 1_500] {
+            let mut health = DiskHealth::default();
+            health.start_write(0);
+            health.finish_append(300 * MS);
+            health.finish_write(round_ms * MS);
+            assert_eq!(health.write_ns(round_ms * MS), 300 * MS);
+        }
     }
 
     #[test]

@@ -9,7 +9,6 @@ use corering_base::error::Result;
 use corering_runtime::{Clock, Executor};
 
 use super::NodeShared;
-use crate::disk_health::WriteKind;
 use crate::protocol::{Entry, Membership, Timeouts, WriteRequest};
 use crate::store::{RaftStore, Retention};
 use crate::{LogId, LogIndex, RaftOptions};
@@ -67,11 +66,6 @@ pub(super) async fn run_writer(shared: &Arc<NodeShared>, executor: Rc<dyn Execut
             shared.wake_writer.wait().await;
             continue;
         };
-        let is_one_batch = round.request.as_ref().is_some_and(|request| store.is_one_batch(request));
-        let has_no_cleanup =
-            round.compaction.is_none() && !store.has_compacted_segment() && !store.exceeds_retention(round.retention);
-        let kind =
-            if is_one_batch && has_no_cleanup && !round.saves_record { WriteKind::OneBatch } else { WriteKind::Other };
         if let Err(error) = run_round(shared, store, &executor, round).await {
             if error.is_no_space() && shared.state.lock().is_stopped() {
                 return;
@@ -81,7 +75,7 @@ pub(super) async fn run_writer(shared: &Arc<NodeShared>, executor: Rc<dyn Execut
             return;
         }
         shared.update(|state, now| {
-            state.disk.finish_write(shared.clock.monotonic_ns(), kind);
+            state.disk.finish_write(shared.clock.monotonic_ns());
             state.save_extent_at = store.is_record_stale().then_some(now + IDLE_NS);
             if now >= promises_end {
                 store.shorten_no_vote_period(no_vote_ns);
@@ -153,8 +147,12 @@ async fn run_round(
         store.save(executor).await?;
     }
     if let Some(request) = request {
+        let is_one_append = !saves_record && store.is_one_batch(&request);
         await_space(shared, store, executor, &request).await?;
         store.write(executor, &request).await?;
+        if is_one_append {
+            shared.state.lock().disk.finish_append(shared.clock.monotonic_ns());
+        }
     }
     store.retire_oldest(executor, retention).await?;
     if let Some((prev, config)) = compaction {
