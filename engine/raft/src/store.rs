@@ -235,10 +235,10 @@ impl RaftStore {
     }
 
     /// Fails where [`RaftStore::open`] would find damage, and changes nothing.
-    pub fn verify(fs: &Arc<dyn Fs>) -> Result<()> {
+    pub fn peek_log(fs: &Arc<dyn Fs>) -> Result<RaftLog> {
         let record = RaftStore::peek_record(fs)?;
         let dir = segment_dir(fs, record.cluster, 0);
-        replay_log(&dir, &record, &list_segments(&dir, &record, OpenMode::Read)?.segments).map(drop)
+        replay_log(&dir, &record, &list_segments(&dir, &record, OpenMode::Read)?.segments).map(|(log, _)| log)
     }
 
     /// Also opens a directory that [was copied](RaftStore::was_copied).

@@ -131,7 +131,7 @@ async fn check_database(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) {
     // A replica that is being created has no Raft state yet.
     if superblock.is_replica
         && (exists(MEMBER_FILE) || exists(ENTRIES_DIR) && !exists(RESTORING_FILE))
-        && let Err(error) = RaftStore::verify(fs)
+        && let Err(error) = RaftStore::peek_log(fs)
     {
         out.report_error(error);
     }

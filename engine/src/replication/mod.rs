@@ -43,7 +43,7 @@ pub use snapshot::{ReceivedSnapshot, fetch_snapshot, has_replica, receive_snapsh
 pub use snapshot_progress::{SnapshotTransfer, TransferProgress};
 pub use sole_voter::make_sole_voter;
 pub use space::fit_to_disk;
-pub use split::stored_slots;
+pub use split::{is_split, stored_slots};
 pub use standalone::make_standalone;
 
 use corering_base::error::Result;

@@ -13,14 +13,16 @@ use std::time::Duration;
 
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
-use corering_base::layout::SUPERBLOCK_FILE;
+use corering_base::layout::{MEMBER_FILE, SUPERBLOCK_FILE};
 use corering_base::slots::SlotRange;
 use corering_format::mirror_file::MirrorFile;
 use corering_format::superblock::Superblock;
-use corering_raft::{Algorithm, Bootstrap, LogId, Member, Members};
+use corering_raft::protocol::Payload;
+use corering_raft::store::RaftStore;
+use corering_raft::{Algorithm, Bootstrap, LogId, LogIndex, Member, Members};
 use corering_runtime::{Executor, Fs, Host};
 
-use super::format::split::{ChildVoter, Split};
+use super::format::split::{ChildVoter, Split, SplitEntry};
 use super::{Replica, has_replica};
 use crate::backup::{SnapshotTarget, forget_mark};
 
@@ -33,6 +35,21 @@ pub fn stored_slots(fs: &Arc<dyn Fs>) -> Result<Option<SlotRange>> {
     let Some(bytes) = (if exists { MirrorFile::peek(fs, path)? } else { None }) else { return Ok(None) };
     let superblock = Superblock::decode(&bytes);
     Ok(superblock.map_err(|error| Error::Incompatible { path: shown, what: error.to_string() })?.slots)
+}
+
+/// Whether a closed replica is one of several groups, or will be once it has applied its log.
+pub fn is_split(fs: &Arc<dyn Fs>) -> Result<bool> {
+    let member = Path::new(MEMBER_FILE);
+    if stored_slots(fs)?.is_some() {
+        return Ok(true);
+    }
+    if !fs.exists(member).map_err(|error| Error::io("look for", fs.root().join(member), error))? {
+        return Ok(false);
+    }
+    let log = RaftStore::peek_log(fs)?;
+    let mut entries = (log.compacted().index.next().0..=log.last_index().0).filter_map(|at| log.entry(LogIndex(at)));
+    let is_split = |bytes| matches!(SplitEntry::from_entry(bytes), Some(SplitEntry::Split(_)));
+    Ok(entries.any(|entry| matches!(&entry.payload, Payload::Data(bytes) if is_split(bytes))))
 }
 
 impl Replica {

@@ -148,7 +148,7 @@ impl RaftGroup for SoloGroup {
 pub async fn make_standalone(host: &Arc<dyn Host>, options: Options, executor: Rc<dyn Executor>) -> Result<()> {
     let (fs, member) = (host.fs(), Path::new(MEMBER_FILE));
     let shown = |path: &Path| fs.root().join(path);
-    if super::stored_slots(&fs)?.is_some() {
+    if super::is_split(&fs)? {
         return Err(crate::open::follower::partial_database_error(&fs));
     }
     // An interrupted attempt may have completed this step.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use corering_engine::layout::{GROUPS_DIR, NODE_FILE};
-use corering_engine::replication::{has_replica, make_sole_voter, stored_slots};
+use corering_engine::replication::{has_replica, is_split, make_sole_voter, stored_slots};
 use corering_engine::runtime::Host;
 use corering_engine::runtime::host::Machine;
 use corering_engine::slots::{SLOTS, SlotRange};
@@ -40,7 +40,7 @@ pub fn stored_replicas(dir: &NodeDir) -> Result<BTreeMap<GroupId, Arc<dyn Host>>
 /// Makes this node the only voter of the named groups. `all` names each of which it has a replica.
 pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<Vec<GroupId>, Failure> {
     let _lock = dir.exclude_node()?;
-    if !crate::join::is_node(dir)? || !dir.join(NODE_FILE).exists() || stored_slots(&dir.host()?.fs())?.is_none() {
+    if !crate::join::is_node(dir)? || !dir.join(NODE_FILE).exists() || !is_split(&dir.host()?.fs())? {
         return Err(Failure::usage(format!("{} does not belong to a cluster with several groups", dir.display())));
     }
     crate::join::check_directory(dir)?;
