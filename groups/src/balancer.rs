@@ -287,7 +287,13 @@ fn stays_in_force(
                 && view.split_refusal(ordered).is_none()
                 && (members.voters.iter().all(is_up) || layout.next_repair().is_none())
         }
-        Order::Lead { to, .. } => *leader != Some(to) && is_recent && is_up(&to) && members.voters.contains(&to),
+        Order::Lead { group, to } => {
+            // Only one is in force at a time, and its target may take long to apply its log.
+            let is_urgent =
+                |group| layout.groups.get(&group).is_some_and(|it| layout.state(it.leader) == NodeState::Leaving);
+            let delays_drain = !is_urgent(group) && layout.next_leader().is_some_and(|(next, _)| is_urgent(next));
+            *leader != Some(to) && is_recent && is_up(&to) && members.voters.contains(&to) && !delays_drain
+        }
         Order::Move(Move { from, to, .. }) => {
             let is_open =
                 from.map_or(!members.contains(to), |from| members.contains(from) && !members.voters.contains(&to));
@@ -362,6 +368,9 @@ mod tests {
             let is_up = |node: &NodeId| layout.state(*node) == NodeState::Active;
             assert_eq!(orders.map(|order| stays_in_force(&view, &layout, order, true, is_up)), stay, "{state:?}");
         }
+        let mut draining = layout.clone();
+        draining.groups.insert(GroupId(1), Group { leader: lost, ..layout.groups[&group].clone() });
+        assert!(!stays_in_force(&view, &draining, orders[2], true, |_| true), "a leaving node leads another group");
         view.groups.get_mut(&group).unwrap().members.voters.retain(|voter| *voter != NodeId(1));
         assert!(!stays_in_force(&view, &layout, orders[2], true, |_| true), "its target has lost its vote");
     }

@@ -190,7 +190,16 @@ impl Groups {
             !leader.raft.is_changing_members()
                 && status.members.iter().all(|it| !it.is_voter || self.is_caught_up(&status, recent, it))
         };
-        if !are_all_caught_up().await || leader.raft.propose(leader.term, SplitEntry::Flush.to_entry()).is_err() {
+        // A lagging voter would start its replica of the new group late, and could not vote in it until then.
+        let have_all_applied = || {
+            let status = leader.raft.status();
+            let lagging = self.lagging(leader, &status);
+            status.members.iter().all(|it| !it.is_voter || it.id == status.id || !lagging.contains(&it.id))
+        };
+        if !are_all_caught_up().await
+            || !have_all_applied()
+            || leader.raft.propose(leader.term, SplitEntry::Flush.to_entry()).is_err()
+        {
             return false;
         }
         leader.is_flushing.store(true, Ordering::SeqCst);
@@ -314,7 +323,11 @@ impl Groups {
             let cleaned = without_strays(&status.members, order, self.config.replicas);
             stray_ticks = if cleaned.is_some() { stray_ticks + 1 } else { 0 };
             let is_fit = |member: &Member| self.is_fit(leader, &status, recent, member);
-            let step = order.and_then(|order| next_step(&status, order, &self.lagging(leader, &status), is_fit));
+            let step = order.and_then(|order| {
+                let leaving = self.root.raft.status().members.into_iter().filter(|it| !self.env.may_hold_data(it));
+                let leaving = Vec::from_iter(leaving.map(|member| member.node));
+                next_step(&status, order, &self.lagging(leader, &status), &leaving, is_fit)
+            });
             match step.or(cleaned.filter(|_| stray_ticks > STRAY_TICKS).map(Step::Change)) {
                 Some(Step::Transfer(to)) if !leader.is_backing_up() => return Resignation::Transfer(Some(to)),
                 // If Raft rejects it, the next round tries again.

@@ -5,6 +5,7 @@
 //! Leaves to the engine: promoting learners while voters are missing, and replacing rebuilt replicas.
 
 use corering_engine::raft::{Member, Members, RaftStatus, ReplicaId};
+use corering_engine::runtime::peers::NodeId;
 
 use crate::placement::Move;
 use crate::report::Order;
@@ -15,18 +16,26 @@ pub enum Step {
     Transfer(ReplicaId),
 }
 
-/// A transfer waits while its target is `lagging`.
+/// A transfer waits while its target is `lagging`. A leader on a `leaving` node takes any other target.
 pub fn next_step(
     status: &RaftStatus,
     order: Order,
     lagging: &[ReplicaId],
+    leaving: &[NodeId],
     is_caught_up: impl Fn(&Member) -> bool,
 ) -> Option<Step> {
     let mut ready = status.members.iter().filter(|member| member.id != status.id && is_caught_up(member));
     let mut successors = ready.clone().filter(|member| member.is_voter && !lagging.contains(&member.id));
     match order {
         Order::Split(_) | Order::Move(Move { from: None, .. }) => None,
-        Order::Lead { to, .. } => successors.find(|it| it.node == to).map(|it| Step::Transfer(it.id)),
+        Order::Lead { to, .. } => {
+            let is_leaving = status.members.iter().any(|it| it.id == status.id && leaving.contains(&it.node));
+            let may_substitute =
+                is_leaving && status.members.iter().any(|it| it.node == to && lagging.contains(&it.id));
+            successors
+                .find(|it| it.node == to || may_substitute && !leaving.contains(&it.node))
+                .map(|it| Step::Transfer(it.id))
+        }
         Order::Move(Move { from: Some(from), to, .. }) => {
             let has_voter = |node| status.members.iter().any(|member| member.node == node && member.is_voter);
             let new = ready.clone().find(|member| member.node == to && !has_voter(to))?;
@@ -57,7 +66,6 @@ pub fn without_strays(members: &Members, order: Option<Order>, replicas: usize) 
 #[cfg(test)]
 mod tests {
     use corering_engine::raft::{LogIndex, Term};
-    use corering_engine::runtime::peers::NodeId;
 
     use super::*;
     use crate::GroupId;
@@ -78,16 +86,18 @@ mod tests {
         };
         let lead = Order::Lead { group: GroupId(0), to: NodeId(1) };
         let leave = Order::Move(Move { group: GroupId(0), from: Some(NodeId(0)), to: NodeId(3) });
-        for (order, lagging, target) in [
-            (lead, &[2][..], Some(1)),
-            (lead, &[1], None),
-            (leave, &[], Some(1)),
-            (leave, &[1], Some(2)),
-            (leave, &[1, 2], None),
+        for (order, lagging, leaving, target) in [
+            (lead, &[2][..], &[][..], Some(1)),
+            (lead, &[1], &[], None),
+            (lead, &[1], &[NodeId(0)], Some(2)),
+            (lead, &[1], &[NodeId(0), NodeId(2)], None),
+            (leave, &[], &[], Some(1)),
+            (leave, &[1], &[], Some(2)),
+            (leave, &[1, 2], &[], None),
         ] {
             let ids = Vec::from_iter(lagging.iter().copied().map(ReplicaId));
             let expected = target.map(|id| Step::Transfer(ReplicaId(id)));
-            assert_eq!(next_step(&status, order, &ids, |_| true), expected, "{order:?} beside {lagging:?}");
+            assert_eq!(next_step(&status, order, &ids, leaving, |_| true), expected, "{order:?} beside {lagging:?}");
         }
     }
 }
