@@ -145,6 +145,9 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
         let successor = leadership_transfer::best_successor(node, &status).filter(|successor| !is_drained(successor));
         let successor = successor
             .ok_or_else(|| Refusal::Refused(format!("no other node can take over leadership from node {number}")))?;
+        if node.root.monitor.lagging(&status).contains(&successor.id) {
+            return Err(Refusal::Wait(format!("node {} must apply its log before it takes over", successor.node)));
+        }
         leadership_transfer::run(node, successor.id);
         return Err(Refusal::Wait(format!("node {number} is transferring leadership")));
     }
@@ -211,12 +214,13 @@ fn replace_members(node: &Node, expected: &Members, next: &Members) -> Result<()
     changed.map(drop).map_err(Refusal::Wait)
 }
 
-/// Transfers leadership if this node won an election while drained and another node can take over.
+/// Transfers leadership if this node serves as the leader while drained, and another node can take over.
 pub fn step_down_if_drained(node: &Arc<Node>) {
     let status = node.root_group.status();
     if members::leader(&status).is_some_and(|leader| leader.id == status.id && is_drained(leader))
+        && node.client().is_some()
         && let Some(successor) =
-            leadership_transfer::best_successor(node, &status).filter(|successor| !is_drained(successor))
+            leadership_transfer::ready_successor(node, &status).filter(|successor| !is_drained(successor))
         && let Err(reason) = leadership_transfer::start(node, successor.id)
     {
         tracing::warn!("this node is drained but remains the leader: {reason}");

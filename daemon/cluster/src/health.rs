@@ -93,6 +93,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
         let listed: ListedMembers = (status.commit_index.0, status.members.iter().filter_map(describe).collect());
         message["members"] = json!(listed);
         message["writes_stopped"] = node.report().are_writes_stopped.into();
+        message["applying_log"] = node.root.monitor.keeps_clients_waiting(&status).into();
     }
     message
 }
@@ -194,6 +195,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
     peers.update_peer(from, |peer| peer.refuses_writes_for = message["refuses_for"].as_u64());
     peers.update_peer(from, |peer| peer.are_writes_stopped = message["writes_stopped"] == true);
+    peers.update_peer(from, |peer| peer.is_applying_log = message["applying_log"] == true);
     peers.update_peer(from, |peer| peer.makes_backups = message["makes_backups"] == true);
     peers.update_peer(from, |peer| peer.disk_fault = message["disk_fault"].as_str().map(str::to_owned));
     peers.update_peer(from, |peer| peer.has_expired_certificate = message["certificate_expired"] == true);

@@ -44,6 +44,11 @@ pub fn best_successor<'a>(node: &Node, status: &'a RaftStatus) -> Option<&'a Mem
     })
 }
 
+/// The [best successor](best_successor) for a transfer that can wait until it has applied its log.
+pub fn ready_successor<'a>(node: &Node, status: &'a RaftStatus) -> Option<&'a Member> {
+    best_successor(node, status).filter(|member| !node.root.monitor.lagging(status).contains(&member.id))
+}
+
 /// Hands over to a better connected voter, if this node leads the only group. Several groups do so themselves.
 pub(super) fn leave_broken_link(node: &Arc<Node>, status: &RaftStatus) {
     let is_candidate = |member: &Member| {

@@ -17,7 +17,7 @@ use super::access::Protection;
 use super::node::Node;
 use super::node_info::NodeInfo;
 use super::tls::Fingerprint;
-use super::{groups, health, leadership_transfer, members};
+use super::{drain, groups, health, leadership_transfer, members};
 
 const TICK: Duration = Duration::from_millis(100);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -135,6 +135,7 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
             monitor.log_groups();
             health::publish_results(&monitor.node);
             leadership_transfer::leave_broken_link(&monitor.node, &status);
+            drain::step_down_if_drained(&monitor.node);
             groups::commands::publish_drains(&monitor.node);
             groups::root_voters::improve(&monitor.node);
             thread::sleep(TICK);

@@ -400,6 +400,17 @@ impl Node {
         members::leader(&self.root_group.status()).cloned()
     }
 
+    /// Says so if the root group's leader does not serve yet.
+    pub fn describe_applying_leader(&self) -> Option<String> {
+        let status = self.root_group.status();
+        let leader = members::leader(&status)?;
+        let is_applying = match leader.id == status.id {
+            true => self.root.monitor.keeps_clients_waiting(&status),
+            false => self.peers.peer(&NodeInfo::from_member(leader)?.key).is_applying_log,
+        };
+        is_applying.then(|| format!("the leader, node {}, is still applying its log", leader.node))
+    }
+
     /// The clock by which keys expire.
     pub fn clock(&self) -> Arc<dyn Clock> {
         self.root_group.clock().unwrap_or_else(|| self.machine.clock())
@@ -497,6 +508,12 @@ impl Cluster for Node {
 
     fn transfer_leadership(&self, node: &str) -> Result<(), String> {
         leadership_transfer::start_by_name(&self.this.upgrade().ok_or("the server is shutting down")?, node)
+    }
+
+    fn lagging_nodes(&self) -> Vec<u16> {
+        let status = self.root_group.status();
+        let lagging = self.root.monitor.lagging(&status);
+        status.members.iter().filter(|member| lagging.contains(&member.id)).map(|member| member.node.0).collect()
     }
 
     fn remove(&self, node: &str) -> Result<(), String> {

@@ -63,6 +63,8 @@ pub struct PeerState {
     pub refuses_writes: bool,
     /// As its status says, if it leads the root group.
     pub are_writes_stopped: bool,
+    /// It has won the root group's election, and keeps clients waiting meanwhile.
+    pub is_applying_log: bool,
     pub makes_backups: bool,
     /// Its settings. Older releases report none.
     pub replicas: Option<u64>,

@@ -33,6 +33,9 @@ pub(crate) fn build(node: &Node, transfers: Vec<TransferReport>) -> ClusterRepor
     {
         report.advice = format!("in some groups, {}; {}", describe_full(full), report.advice);
     }
+    if let Some(cause) = node.describe_applying_leader() {
+        (report.advice, report.are_writes_stopped) = (format!("clients wait: {cause}"), true);
+    }
     // A follower answers for a leader that cannot commit its first entry.
     if let Some(info) = leader(&status).filter(|leader| leader.id != status.id).and_then(NodeInfo::from_member)
         && node.peers.peer(&info.key).are_writes_stopped

@@ -145,6 +145,8 @@ pub trait Cluster: Send + Sync {
     fn root_reads(&self) -> &ReplicaReads;
     /// Transfers leadership to the named node.
     fn transfer_leadership(&self, node: &str) -> Result<(), String>;
+    /// The numbers of the nodes for which [`Cluster::transfer_leadership`] would wait.
+    fn lagging_nodes(&self) -> Vec<u16>;
     /// Removes the named node from the cluster.
     fn remove(&self, node: &str) -> Result<(), String>;
     /// If another node relays the client at this address, stops that node and returns true. Blocks.

@@ -33,12 +33,16 @@ use crate::command::table::{CommandEntry, LastCommand};
 /// The maximum time that `CLUSTER STATUS` waits for an election.
 pub const STATUS_WAIT_MAX: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-
-pub const NO_LEADER: &str = "CLUSTERDOWN the cluster has no leader: a quorum of the voters is required";
+const NO_LEADER: &str = "CLUSTERDOWN the cluster has no leader: a quorum of the voters is required";
 pub const ALREADY_A_NODE: &str = "this server is already a cluster node";
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 const WAITS_FOR_START: &str = "CLUSTERDOWN this server has cluster-secret-file and an empty directory, or a restored share: \
     run `corering cluster start` to create a cluster, or restart it with `join` to enter the existing one";
+
+/// The error for a client that has waited in vain for a leader.
+pub fn no_leader(node: &Node) -> String {
+    node.describe_applying_leader().map_or_else(|| NO_LEADER.to_owned(), |cause| format!("CLUSTERDOWN {cause}"))
+}
 
 /// The client state that the leader needs to run a forwarded command.
 #[derive(Clone, Default)]
@@ -182,7 +186,7 @@ impl AdminService {
             Instant::now() + if is_read { self.leader_wait().min(STATUS_WAIT_MAX) } else { self.leader_wait() };
         let failure = loop {
             let failure = match node.leader() {
-                None => CommandError::fixed(NO_LEADER),
+                None => CommandError::text(no_leader(node)),
                 Some(leader) if leader.info.key == node.peers.tls.fingerprint => {
                     return authorized.and_then(|()| execute(node, caller.protocol, name, owned.request()));
                 }

@@ -26,7 +26,7 @@ use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use futures_channel::oneshot;
 use futures_lite::{StreamExt as _, future};
 
-use super::admin::{AdminService, Caller, NO_LEADER, unprotected_leader};
+use super::admin::{AdminService, Caller, no_leader, unprotected_leader};
 use super::admin_session::{AdminSessions, TLS_HANDSHAKE, is_admin_client};
 use super::sockets::PROTECTED;
 use crate::connection::transport::Transport;
@@ -315,7 +315,7 @@ impl RelayWorker {
                 return Ok(connected);
             }
             if Instant::now() > deadline {
-                return Err(NO_LEADER.to_owned());
+                return Err(no_leader(node));
             }
             self.executor.sleep(POLL_INTERVAL).await;
         }

@@ -11,6 +11,7 @@ mod blocking;
 mod client_pause;
 mod clients;
 mod cluster;
+mod cluster_backlog;
 mod cluster_catalog;
 mod cluster_consensus;
 mod cluster_disks;

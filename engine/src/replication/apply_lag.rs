@@ -5,15 +5,38 @@
 //!
 //! | a lagging replica | what happens |
 //! |---|---|
-//! | is the target of `cluster lead`, of the balancer, or of a leader at a broken link | the transfer waits, and the leader keeps serving |
-//! | wins an election, or gets a transfer that could not wait | it hands over to a healthy voter without lag; if there is none, it applies its log and serves |
+//! | is the target of `cluster lead`, a drain, the balancer, or a leader at a broken link | the transfer waits, and the leader keeps serving |
+//! | wins an election, or gets a transfer that could not wait | it hands over to a healthy voter without lag, if need be to a drained one; if there is none, the status says why clients wait |
 
-use corering_raft::{LogIndex, RaftStatus, ReplicaId};
+use corering_raft::{LogIndex, RaftStatus, ReplicaId, Term};
 use corering_runtime::peers::NodeId;
 
 use super::format::health::HealthReport;
 use super::monitor::SLOW_TICKS;
 use super::repair::is_current;
+
+/// How long an elected replica applies its log before it looks for a voter that can serve sooner.
+const HAND_OVER_TICKS: u64 = 3;
+
+/// A term that this replica has won, but in which it does not serve yet.
+#[derive(Clone, Copy)]
+pub(super) struct PendingTerm {
+    pub term: Term,
+    /// For how long it has been applying its log since the election.
+    pub ticks: u64,
+    /// A second transfer would restart the timeout after which the leader steps down.
+    pub has_started_transfer: bool,
+}
+
+impl PendingTerm {
+    pub fn new(term: Term) -> PendingTerm {
+        PendingTerm { term, ticks: 0, has_started_transfer: false }
+    }
+
+    pub fn may_hand_over(&self) -> bool {
+        self.ticks > HAND_OVER_TICKS && !self.has_started_transfer
+    }
+}
 
 /// The highest applied index of the group at each of the last ticks, oldest first.
 #[derive(Default)]
@@ -37,10 +60,13 @@ pub(super) fn successor(
     status: &RaftStatus,
     reports: &[(NodeId, HealthReport)],
     unfit: &[ReplicaId],
+    stopping: &[NodeId],
 ) -> Option<ReplicaId> {
     let is_voter = |id| status.members.iter().any(|member| member.id == id && member.is_voter);
-    let mut reporting = reports.iter().map(|(_, report)| report.from);
-    reporting.find(|id| is_voter(*id) && !unfit.contains(id) && is_current(status, *id, status.commit_index))
+    let reporting = reports.iter().map(|(node, report)| (node, report.from));
+    let ready = reporting
+        .filter(|(_, id)| is_voter(*id) && !unfit.contains(id) && is_current(status, *id, status.commit_index));
+    ready.min_by_key(|(node, _)| stopping.contains(node)).map(|(_, id)| id)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
 use corering_base::options::Options;
 use corering_format::proposal::{ProposalAssembler, SPLIT_HEADER, has_load_marker};
-use corering_raft::{LogId, LogIndex, RaftEvent, RaftGroup, RaftStatus, Term};
+use corering_raft::{LogId, LogIndex, RaftEvent, RaftGroup, Term};
 use corering_runtime::{Executor, Host};
 use futures_lite::future::or;
 
@@ -20,9 +20,6 @@ use super::{HealthMonitor, VoterPolicy};
 use crate::client::Client;
 use crate::engine::Engine;
 use crate::open::follower::FollowerDb;
-
-/// How long an elected replica applies its log before it looks for a voter that can serve sooner.
-const HAND_OVER_TICKS: u64 = 3;
 
 /// A replica that is not serving. See the module documentation.
 pub struct Replica {
@@ -37,8 +34,6 @@ pub struct Replica {
     voting: VoterPolicy,
     monitor: Option<Arc<HealthMonitor>>,
     ticks: u64,
-    /// The term in which it was last seen elected, and the tick from which it may hand over.
-    elected: Option<(Term, u64)>,
     /// The read-only engine over this replica's data.
     engine: Engine,
     read_clock: Arc<ReadClock>,
@@ -102,7 +97,6 @@ impl Replica {
             voting: VoterPolicy::default(),
             monitor: None,
             ticks: 0,
-            elected: None,
             engine,
             read_clock,
             publisher: None,
@@ -267,24 +261,8 @@ impl Replica {
         let status = self.group.status();
         // Entries that were compacted since the open are in the tables, and are not delivered.
         monitor.note_applied(self.applied.max(status.compacted_index()), self.unflushed.bytes());
-        self.hand_over_if_lagging(&monitor, &status);
+        monitor.hand_over_if_lagging(&status);
         Ok(())
-    }
-
-    fn hand_over_if_lagging(&mut self, monitor: &HealthMonitor, status: &RaftStatus) {
-        if status.leader != Some(status.id) {
-            return;
-        }
-        self.elected.take_if(|(term, _)| *term != status.term);
-        let (term, due) = self.elected.get_or_insert((status.term, self.ticks + HAND_OVER_TICKS));
-        if self.ticks >= *due
-            && let Some(successor) = monitor.successor_if_lagging(status)
-            && self.group.transfer_leadership(*term, Some(successor)).is_ok()
-        {
-            // A second transfer would restart the timeout after which the leader steps down.
-            *due = u64::MAX;
-            tracing::info!("transferring leadership, because this replica is still applying its log");
-        }
     }
 
     /// Whether this replica cannot continue, because its leader no longer has the next entries or

@@ -20,7 +20,7 @@ use corering_runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_runtime::{Clock, Executor, Fs, Host, TaskClass};
 use parking_lot::Mutex;
 
-use super::apply_lag::{self, AppliedHistory};
+use super::apply_lag::{self, AppliedHistory, PendingTerm};
 use super::full_disk::Disks;
 use super::space::SpaceBudget;
 use super::{repair, until_next_period};
@@ -63,6 +63,7 @@ struct OwnHealth {
     applied: Option<(LogIndex, u64)>,
     /// Whether `applied` is from the tables that are open now.
     is_open: bool,
+    pending_term: Option<PendingTerm>,
     is_damaged: bool,
     /// The table in which damage was found last.
     damaged_table: Option<PathBuf>,
@@ -174,13 +175,40 @@ impl HealthMonitor {
         self.applied_history.lock().lagging(&reports)
     }
 
-    /// For a leader that is still applying its log: the voter that can serve sooner, if there is one.
-    pub(super) fn successor_if_lagging(&self, status: &RaftStatus) -> Option<ReplicaId> {
+    /// Whether this replica was elected over a second ago, and is still applying its log.
+    pub fn keeps_clients_waiting(&self, status: &RaftStatus) -> bool {
+        let is_overdue = |pending: PendingTerm| pending.term == status.term && pending.ticks > SLOW_TICKS;
+        status.leader == Some(status.id) && self.own.lock().pending_term.is_some_and(is_overdue)
+    }
+
+    /// Must be called at each tick while this replica applies its log.
+    pub(super) fn hand_over_if_lagging(&self, status: &RaftStatus) {
+        if status.leader != Some(status.id) {
+            return;
+        }
+        let pending = self.own.lock().pending_term.filter(|pending| pending.term == status.term);
+        let mut pending = pending.unwrap_or(PendingTerm::new(status.term));
+        pending.ticks += 1;
+        if pending.may_hand_over()
+            && let Some(successor) = self.successor_if_lagging(status)
+            && self.group.transfer_leadership(status.term, Some(successor)).is_ok()
+        {
+            pending.has_started_transfer = true;
+            tracing::info!("transferring leadership, because this replica is still applying its log");
+        }
+        self.own.lock().pending_term = Some(pending);
+    }
+
+    fn successor_if_lagging(&self, status: &RaftStatus) -> Option<ReplicaId> {
         let mut unfit = Some(self.lagging(status)).filter(|lagging| lagging.contains(&status.id))?;
-        let (reports, avoided) = (self.reports(status), [self.full_nodes(), self.stopping()].concat());
-        unfit.extend(status.members.iter().filter(|member| avoided.contains(&member.node)).map(|member| member.id));
+        let full = self.full_nodes();
+        unfit.extend(status.members.iter().filter(|member| full.contains(&member.node)).map(|member| member.id));
         unfit.extend(self.damaged(status).into_iter().chain(self.group.faulty_disks()));
-        apply_lag::successor(status, &reports, &unfit)
+        apply_lag::successor(status, &self.reports(status), &unfit, &self.stopping())
+    }
+
+    pub(super) fn note_serving(&self) {
+        self.own.lock().pending_term = None;
     }
 
     /// Whether every other replica that reports has a damaged table, so that none can provide a

@@ -51,6 +51,7 @@ impl Supervisor {
         disk_budget: Arc<DiskBudget>,
         voters_wanted: usize,
     ) -> Supervisor {
+        monitor.note_serving();
         let (status, admission) = (context.group.status(), Admission::default());
         let mut supervisor = Supervisor {
             context,

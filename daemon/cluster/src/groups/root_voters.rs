@@ -44,7 +44,7 @@ pub fn improve(node: &Arc<Node>) -> Option<()> {
         return None;
     }
     if old.id == status.id {
-        return leadership_transfer::start(node, leadership_transfer::best_successor(node, &status)?.id).ok();
+        return leadership_transfer::start(node, leadership_transfer::ready_successor(node, &status)?.id).ok();
     }
     node.root_group.change_members(&status, next).ok()?;
     tracing::info!("balancing: node {} replaces node {from} as a voter of the root group", step.to);

@@ -175,7 +175,12 @@ fn failover<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Com
         let transfer = move || {
             let mut successors: Vec<_> = topology.replicas().filter(|node| topology.report.is_up(node)).collect();
             successors.sort_by_key(|node| node.lag_entries);
-            successors.iter().any(|node| cluster.transfer_leadership(&node.number.to_string()).is_ok())
+            // Each node that is still applying its log would be waited for, so only one is tried, and last.
+            let lagging = cluster.lagging_nodes();
+            let (late, ready): (Vec<_>, Vec<_>) =
+                successors.into_iter().partition(|node| lagging.contains(&node.number));
+            let late = late.into_iter().find(|node| node.role == NodeRole::Voter);
+            ready.into_iter().chain(late).any(|node| cluster.transfer_leadership(&node.number.to_string()).is_ok())
         };
         if !session.off_core(transfer).await {
             return Err(CommandError::fixed("NOGOODSLAVE no other voter can become the leader"));

@@ -37,7 +37,7 @@ use crate::connection::forwarding::unsynced::UnsyncedWrites;
 use crate::connection::forwarding::wire::Wire as _;
 use crate::connection::registry::ClientFlags;
 use crate::connection::{ReplyMode, Session};
-use crate::server::admin::{NO_LEADER, STATUS_WAIT_MAX};
+use crate::server::admin::{STATUS_WAIT_MAX, no_leader};
 
 /// How often a command that is blocked in one group reopens the connection's other sessions.
 const OTHERS_INTERVAL: Duration = Duration::from_millis(100);
@@ -578,7 +578,7 @@ impl Forwarder {
         let refusal = match (group, &*self.link.link_error.borrow()) {
             _ if self.lacks_catalog => LACKS_CATALOG.to_owned(),
             (None, Some(error)) => format!("CLUSTERDOWN the leader cannot be reached: {error}"),
-            (None, None) => NO_LEADER.to_owned(),
+            (None, None) => no_leader(&self.thread.node),
             (Some(group), Some(error)) => format!("CLUSTERDOWN the leader of group {group} cannot be reached: {error}"),
             (Some(group), None) => no_group_leader(group),
         };
