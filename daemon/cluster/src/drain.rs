@@ -146,7 +146,9 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
         let successor = successor
             .ok_or_else(|| Refusal::Refused(format!("no other node can take over leadership from node {number}")))?;
         if node.root.monitor.lagging(&status).contains(&successor.id) {
-            return Err(Refusal::Wait(format!("node {} must apply its log before it takes over", successor.node)));
+            return Err(Refusal::Wait(
+                "the other voters are still applying their logs, so none can take over".to_owned(),
+            ));
         }
         leadership_transfer::run(node, successor.id);
         return Err(Refusal::Wait(format!("node {number} is transferring leadership")));
