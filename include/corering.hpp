@@ -240,6 +240,11 @@ inline void make_room(std::string &into) {
     into.resize(std::min(into.capacity(), std::max<std::size_t>(2 * into.size(), 4096)));
 }
 
+/// Whether a get that fills `into` would overwrite or move its own key.
+inline bool is_inside(std::string_view key, const std::string &into) noexcept {
+    return reinterpret_cast<std::uintptr_t>(key.data()) - reinterpret_cast<std::uintptr_t>(into.data()) < into.size();
+}
+
 } // namespace detail
 
 /* ---- settings ---- */

@@ -145,8 +145,11 @@ public:
         return read(corering_get_pinned, key, options);
     }
     /// Copies the value into `into` and reuses its memory, which is faster. Returns false if the
-    /// key does not exist.
+    /// key does not exist. The key may point into `into`.
     result<bool> try_get(bytes key, std::string &into, const read_options &options = {}) const {
+        if (detail::is_inside(key, into)) {
+            return try_get(std::string(key), into, options);
+        }
         const auto raw = options.raw();
         for (detail::make_room(into);;) {
             std::size_t len = 0;
@@ -178,9 +181,13 @@ public:
         }
         return values;
     }
-    /// The returned values point into `into`. Its memory is reused, which is faster.
+    /// The returned values point into `into`, as the keys may. Its memory is reused, which is faster.
     result<std::vector<std::optional<bytes>>> try_multi_get(const std::vector<bytes> &keys, std::string &into,
                                                             const read_options &options = {}) const {
+        if (std::any_of(keys.begin(), keys.end(), [&](bytes key) { return detail::is_inside(key, into); })) {
+            const std::vector<std::string> copies(keys.begin(), keys.end());
+            return try_multi_get(std::vector<bytes>(copies.begin(), copies.end()), into, options);
+        }
         const auto raw = options.raw();
         const auto given = raw_keys(keys);
         std::vector<corering_bytes> found(keys.size());

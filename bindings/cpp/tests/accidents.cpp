@@ -199,6 +199,14 @@ void a_string_that_once_was_large(corering::db &db) {
     CHECK(db.get("small", into) && into == "x" && !db.get("none", into) && into.empty());
     CHECK(db.multi_get({"small"}, into).at(0) == "x" && into.size() <= 4096);
     CHECK(db.multi_get({"small", "large"}, into).at(1) == std::string(100000, 'y'));
+
+    // Following a reference, the key is in the string that the get fills.
+    db.put("reference", "large");
+    std::string next = "reference";
+    CHECK(db.get(next, next) && db.get(next, next) && next == std::string(100000, 'y'));
+    std::string lent;
+    const auto references = db.multi_get({"reference"}, lent);
+    CHECK(db.multi_get({"small", *references.at(0)}, lent).at(1) == std::string(100000, 'y'));
 }
 
 void stop_ends_a_loop_over_a_watch(corering::db &db) {
