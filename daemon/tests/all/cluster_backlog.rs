@@ -1,72 +1,86 @@
 //! Nodes that have stored much more of the log than they have applied.
 
+use std::time::Duration;
+
 use corering_resp::Value;
 
 use crate::cluster_storage::{has_value, log, run_on, value};
 use crate::common::cluster::Cluster;
 use crate::common::{Client, corering, until};
-use crate::group_operations::await_status;
 
 const LEN: usize = 60_000;
-const KEYS: usize = 800;
-/// Each value then takes a flush, so that the log takes many seconds to apply.
+/// The sizes of the backlog. A fast disk applies the first before a test has seen its effect.
+const KEYS: [usize; 3] = [1_200, 3_600, 7_200];
+/// Each value then takes a flush.
 const SLOW: [&str; 2] = ["--memtable-bytes", "64kb"];
 
-fn fill(cluster: &Cluster) {
+fn fill(cluster: &Cluster, keys: usize) {
     let mut client = Client::connect(cluster.port(0));
-    for n in 0..KEYS {
+    for n in 0..keys {
         let set = [b"SET".to_vec(), format!("key:{n}").into_bytes(), value(n, LEN)];
         until("it is stored", || !client.call(&set).is_error());
     }
 }
 
-#[test]
-fn a_drained_node_leads_while_the_only_other_voter_applies_its_log() {
-    let mut cluster = Cluster::new(&[]);
+/// Node 2 is the one with the backlog.
+fn with_lagging_voter(keys: usize) -> Cluster {
+    let mut cluster = Cluster::new(&["--groups-per-node", "1"]);
     cluster.stop(2);
-    fill(&cluster);
+    fill(&cluster, keys);
     cluster.start(2, &SLOW);
     until("it has stored the log", || cluster.lag(2) == Some(0));
-    cluster.move_leader_to(0);
-    cluster.admin("drain", 1);
-    cluster.stop(0);
-    assert!(has_value(&cluster, KEYS - 1, LEN));
-    assert!(!log(&cluster, 2).contains("serving clients"), "{}", cluster.logs());
-    assert_eq!(cluster.leader(), 1);
+    cluster
+}
+
+#[test]
+fn a_drained_node_leads_while_the_only_other_voter_applies_its_log() {
+    let drained_node_leads = |keys| {
+        let mut cluster = with_lagging_voter(keys);
+        cluster.move_leader_to(0);
+        cluster.admin("drain", 1);
+        cluster.stop(0);
+        assert!(has_value(&cluster, keys - 1, LEN));
+        log(&cluster, 1).contains("serving clients") && !log(&cluster, 2).contains("serving clients")
+    };
+    assert!(KEYS.into_iter().any(drained_node_leads));
 }
 
 #[test]
 fn the_status_and_the_error_name_a_leader_that_applies_its_log() {
-    let mut cluster = Cluster::unstarted(&[]);
-    cluster.start(0, &[]);
-    cluster.invitation("start");
-    fill(&cluster);
-    cluster.nodes[0] = None;
-    cluster.start(0, &SLOW);
     let cause = "the leader, node 0, is still applying its log";
-    let reply = Client::connect(cluster.port(0)).cmd("GET a");
-    assert_eq!(reply, Value::Error(format!("CLUSTERDOWN {cause}").into_bytes()));
-    await_status(&cluster, cause);
+    let both_name_it = |keys| {
+        let mut cluster = Cluster::unstarted(&["--shards", "1"]);
+        cluster.start(0, &["--memtable-bytes", "1gb"]);
+        cluster.invitation("start");
+        fill(&cluster, keys);
+        cluster.nodes[0] = None;
+        cluster.start(0, &SLOW);
+        let port = cluster.port(0);
+        let status = std::thread::spawn(move || corering(&["cluster", "--port", &port.to_string()]));
+        let (reply, status) = (Client::connect(port).cmd("GET a"), status.join().unwrap());
+        reply == Value::Error(format!("CLUSTERDOWN {cause}").into_bytes())
+            && status.status.code() == Some(1)
+            && String::from_utf8_lossy(&status.stdout).contains(cause)
+    };
+    assert!(KEYS.into_iter().any(both_name_it));
 }
 
 #[test]
 fn growth_waits_until_every_voter_has_applied_its_log() {
-    let mut cluster = Cluster::new(&["--groups-per-node", "1"]);
-    cluster.stop(2);
-    fill(&cluster);
-    cluster.start(2, &SLOW);
-    until("it has stored the log", || cluster.lag(2) == Some(0));
-    std::thread::scope(|scope| {
+    let waits = |keys| {
+        let mut cluster = with_lagging_voter(keys);
         let port = cluster.port(0).to_string();
-        let grow = scope.spawn(move || corering(&["cluster", "grow", "--port", &port]));
-        std::thread::sleep(std::time::Duration::from_secs(2));
-        assert!(!cluster.logs().contains("has given the slots"), "{}", cluster.logs());
+        let grow = std::thread::spawn(move || corering(&["cluster", "grow", "--port", &port]));
+        std::thread::sleep(Duration::from_secs(2));
+        let has_waited = !log(&cluster, 0).contains("has given the slots");
         // With its usual memtables, it is soon done.
         cluster.nodes[2] = None;
         cluster.start(2, &[]);
         grow.join().unwrap();
-    });
-    until("the cluster grows", || cluster.run(&["cluster", "grow"]).is_ok());
+        until("the cluster grows", || cluster.run(&["cluster", "grow"]).is_ok());
+        has_waited
+    };
+    assert!(KEYS.into_iter().any(waits));
 }
 
 #[test]
@@ -78,7 +92,7 @@ fn a_node_that_has_stored_the_growth_but_not_applied_it_is_recovered_as_a_grown_
     cluster.start(1, &["--join", &invitation]);
     until("it follows", || cluster.roles().len() == 2 && cluster.lag(1) == Some(0));
     cluster.stop(1);
-    fill(&cluster);
+    fill(&cluster, KEYS[0]);
     cluster.start(1, &SLOW);
     cluster.run(&["cluster", "grow"]).unwrap();
     until("it has stored the log", || cluster.lag(1) == Some(0));

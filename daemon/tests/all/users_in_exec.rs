@@ -103,7 +103,10 @@ fn a_revoked_or_killed_writer_does_not_overwrite_a_later_write() {
                 admin.ok("ACL SETUSER u on >old ~* +@all");
                 let writers = start_writers(port, &mut admin);
                 admin.send_raw((commands.replace('|', "\r\n") + "\r\n").as_bytes()).unwrap();
-                commands.split('|').for_each(|command| assert!(!admin.reply().unwrap().is_error(), "{command}"));
+                for command in commands.split('|') {
+                    let reply = admin.reply().unwrap();
+                    assert!(!reply.is_error(), "{command} in {commands}: {}", text(&reply));
+                }
                 writers.into_iter().for_each(|writer| writer.join().unwrap());
                 assert_eq!(text(&admin.cmd("GETDEL b")), "final", "{commands}");
             }
