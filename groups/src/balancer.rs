@@ -175,9 +175,8 @@ impl Groups {
     fn plan_for(&self, view: &View, mut layout: Layout, in_force: &[Order]) -> Vec<Order> {
         let is_whole = layout.groups.len() == view.groups.len() && view.slot_map().is_complete();
         let is_healthy = is_whole && layout.nodes.values().all(|node| node.state != NodeState::Silent);
-        let leader = layout.next_leader().filter(|(group, to)| view.groups[group].members.voters.contains(to));
-        let is_urgent =
-            leader.is_some_and(|(group, _)| layout.state(layout.groups[&group].leader) == NodeState::Leaving);
+        let leader = self.next_leader(&layout).filter(|(group, to)| view.groups[group].members.voters.contains(to));
+        let is_urgent = leader.is_some_and(|(group, _)| layout.has_leaving_leader(group));
         // Every node must reach every leader, which matters more than their even distribution.
         let leader = leader.filter(|_| is_urgent || self.broken_links().is_empty());
         let leader = leader.map(|(group, to)| Order::Lead { group, to });
@@ -199,6 +198,17 @@ impl Groups {
         }
         plan.retain(|order| !in_force.contains(order));
         plan
+    }
+
+    /// The next leadership transfer, to a node that would not hand the group back because of a broken link.
+    fn next_leader(&self, layout: &Layout) -> Option<(GroupId, NodeId)> {
+        let mut connected = layout.clone();
+        for (_, node) in connected.nodes.iter_mut().filter(|(id, _)| self.is_at_broken_link(**id)) {
+            if node.state == NodeState::Active {
+                node.state = NodeState::Silent;
+            }
+        }
+        connected.next_leader()
     }
 
     /// The groups that are too large for this many nodes, or that an operator wants halved.
@@ -233,10 +243,8 @@ impl Groups {
         let in_force = {
             let mut balancer = self.balancer.lock();
             balancer.requested.retain(|slots| view.groups.values().any(|group| group.slots == *slots));
-            let pause = |order: &Order| match layout.groups.get(&order.group()).map(|it| layout.state(it.leader)) {
-                Some(NodeState::Leaving) => LEAVING_PAUSE,
-                Some(NodeState::Active | NodeState::Silent) | None => ORDER_TIMEOUT,
-            };
+            let pause =
+                |order: &Order| if layout.has_leaving_leader(order.group()) { LEAVING_PAUSE } else { ORDER_TIMEOUT };
             balancer.recent.retain(|(order, at_ns)| now_ns - at_ns < pause(order) * self.failover_ns());
             let is_up = |node: &NodeId| self.is_reporting(&view, *node) && !faulty.contains(node);
             balancer.orders.retain(|(order, at_ns)| stays_in_force(&view, &layout, *order, is_recent(*at_ns), is_up));
@@ -289,9 +297,8 @@ fn stays_in_force(
         }
         Order::Lead { group, to } => {
             // Only one is in force at a time, and its target may take long to apply its log.
-            let is_urgent =
-                |group| layout.groups.get(&group).is_some_and(|it| layout.state(it.leader) == NodeState::Leaving);
-            let delays_drain = !is_urgent(group) && layout.next_leader().is_some_and(|(next, _)| is_urgent(next));
+            let delays_drain = !layout.has_leaving_leader(group)
+                && layout.next_leader().is_some_and(|(next, _)| layout.has_leaving_leader(next));
             *leader != Some(to) && is_recent && is_up(&to) && members.voters.contains(&to) && !delays_drain
         }
         Order::Move(Move { from, to, .. }) => {

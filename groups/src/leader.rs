@@ -281,7 +281,7 @@ impl Groups {
             && self.replica(leader.group).is_none_or(|local| !local.monitor.damaged(status).contains(&member.id))
     }
 
-    fn order_for(&self, group: GroupId) -> Option<Order> {
+    pub(crate) fn order_for(&self, group: GroupId) -> Option<Order> {
         self.orders().into_iter().find(|order| order.group() == group)
     }
 

@@ -13,6 +13,8 @@ use corering_engine::runtime::peers::NodeId;
 use crate::canary::{Canary, planted};
 use crate::frames::Message;
 use crate::link_table::{Link, LinkState, LinkTable};
+use crate::placement::Move;
+use crate::report::Order;
 use crate::{GroupId, Groups};
 
 /// In failover timeouts: by how much nodes may differ in noticing that reports end or resume.
@@ -48,6 +50,11 @@ impl Groups {
     /// A node that accepts no connections is paired with itself.
     pub fn broken_links(&self) -> Vec<Link> {
         self.links.lock().table.broken(self.now_ns())
+    }
+
+    /// Whether a leader on this node would look for a better connected successor.
+    pub fn is_at_broken_link(&self, node: NodeId) -> bool {
+        self.broken_links().iter().any(|link| node == link.0 || node == link.1)
     }
 
     /// The links that have just failed, or whose node has just returned. No promise may rely on them.
@@ -102,7 +109,8 @@ impl Groups {
         has_trouble
     }
 
-    /// At a group's leader: the better connected voter to which it must now hand over.
+    /// At a group's leader: the better connected voter to which it must now hand over. A drained node is
+    /// the last resort, unless its replica is being replaced.
     pub fn successor_at_broken_link(&self, group: GroupId, can_lead: impl Fn(&Member) -> bool) -> Option<ReplicaId> {
         let (own, now_ns) = (self.own_node()?, self.now_ns());
         if !self.links.lock().table.is_at_broken_link(own, now_ns) {
@@ -112,17 +120,23 @@ impl Groups {
         let (replica, view, nodes) = (self.replica(group)?, self.view(), self.root.raft.status().members);
         let status = replica.raft.status();
         let unready = replica.unready(&status);
+        let replaced = self.order_for(group).and_then(|order| match order {
+            Order::Move(Move { from, .. }) => from,
+            Order::Split(_) | Order::Lead { .. } => None,
+        });
+        let stays = |node| nodes.iter().any(|it| it.node == node && self.env.may_hold_data(it));
         let may_lead = |member: &&Member| {
             can_lead(member)
                 && self.links.lock().pauses.get(&(group, member.node)).is_none_or(|pause| pause.ends_ns <= now_ns)
                 && unready.iter().all(|(id, _)| *id != member.id)
-                && nodes.iter().any(|it| it.node == member.node && self.env.may_hold_data(it))
+                && (stays(member.node) || replaced != Some(member.node))
         };
         let voters = status.members.iter().filter(|member| member.is_voter);
         let voting_nodes = Vec::from_iter(voters.clone().map(|member| member.node));
         let rank = |node| self.links.lock().table.rank(node, &voting_nodes);
         let led = |node| view.groups.values().filter(|group| group.leader == Some(node)).count();
-        let best = voters.filter(may_lead).max_by_key(|it| (rank(it.node), Reverse((led(it.node), it.id))))?;
+        let merit = |it: &&Member| (rank(it.node), stays(it.node), Reverse((led(it.node), it.id)));
+        let best = voters.filter(may_lead).max_by_key(merit)?;
         if rank(best.node) <= rank(own) || planted(Canary::LeadAtBrokenLink) {
             return None;
         }

@@ -64,6 +64,10 @@ impl Layout {
         self.nodes.get(&node).map_or(NodeState::Leaving, |node| node.state)
     }
 
+    pub(crate) fn has_leaving_leader(&self, group: GroupId) -> bool {
+        self.groups.get(&group).is_some_and(|group| self.state(group.leader) == NodeState::Leaving)
+    }
+
     pub fn active(&self) -> impl Iterator<Item = NodeId> {
         self.nodes.iter().filter(|(_, node)| node.state == NodeState::Active).map(|(id, _)| *id)
     }

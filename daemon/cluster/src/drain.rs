@@ -145,7 +145,7 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
         let successor = leadership_transfer::best_successor(node, &status).filter(|successor| !is_drained(successor));
         let successor = successor
             .ok_or_else(|| Refusal::Refused(format!("no other node can take over leadership from node {number}")))?;
-        if node.root.monitor.lagging(&status).contains(&successor.id) {
+        if !leadership_transfer::has_applied_log(node, &status, successor) {
             return Err(Refusal::Wait(
                 "the other voters are still applying their logs, so none can take over".to_owned(),
             ));
@@ -216,13 +216,15 @@ fn replace_members(node: &Node, expected: &Members, next: &Members) -> Result<()
     changed.map(drop).map_err(Refusal::Wait)
 }
 
-/// Transfers leadership if this node serves as the leader while drained, and another node can take over.
-pub fn step_down_if_drained(node: &Arc<Node>) {
+/// Transfers leadership if this node serves as the leader while drained, and another node can take over
+/// that would not hand it back because of a broken link.
+pub(super) fn step_down_if_drained(node: &Arc<Node>) {
     let status = node.root_group.status();
     if members::leader(&status).is_some_and(|leader| leader.id == status.id && is_drained(leader))
         && node.client().is_some()
-        && let Some(successor) =
-            leadership_transfer::ready_successor(node, &status).filter(|successor| !is_drained(successor))
+        && let Some(successor) = leadership_transfer::ready_successor(node, &status)
+        && !is_drained(successor)
+        && !node.groups.is_at_broken_link(successor.node)
         && let Err(reason) = leadership_transfer::start(node, successor.id)
     {
         tracing::warn!("this node is drained but remains the leader: {reason}");

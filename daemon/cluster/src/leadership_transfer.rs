@@ -31,13 +31,18 @@ fn candidates<'a>(node: &Node, status: &'a RaftStatus) -> impl Iterator<Item = &
     voters.filter(move |member| is_responsive(member.id) && !faulty.contains(&member.id))
 }
 
+/// Whether this voter could serve clients at once.
+pub(crate) fn has_applied_log(node: &Node, status: &RaftStatus, member: &Member) -> bool {
+    !node.root.monitor.lagging(status).contains(&member.id)
+}
+
 /// The best candidate for leadership. A drained node is chosen only if there is no other.
 pub fn best_successor<'a>(node: &Node, status: &'a RaftStatus) -> Option<&'a Member> {
-    let lagging = node.root.monitor.lagging(status);
     candidates(node, status).max_by_key(|member| {
         (
             !is_drained(member),
-            !lagging.contains(&member.id),
+            has_applied_log(node, status, member),
+            !node.groups.is_at_broken_link(member.node),
             members::match_index(status, member.id),
             Reverse(members::since_last_contact(status, member.id)),
         )
@@ -46,13 +51,13 @@ pub fn best_successor<'a>(node: &Node, status: &'a RaftStatus) -> Option<&'a Mem
 
 /// The [best successor](best_successor) for a transfer that can wait until it has applied its log.
 pub fn ready_successor<'a>(node: &Node, status: &'a RaftStatus) -> Option<&'a Member> {
-    best_successor(node, status).filter(|member| !node.root.monitor.lagging(status).contains(&member.id))
+    best_successor(node, status).filter(|member| has_applied_log(node, status, member))
 }
 
 /// Hands over to a better connected voter, if this node leads the only group. Several groups do so themselves.
 pub(super) fn leave_broken_link(node: &Arc<Node>, status: &RaftStatus) {
     let is_candidate = |member: &Member| {
-        candidates(node, status).any(|it| it.id == member.id) && !node.root.monitor.lagging(status).contains(&member.id)
+        candidates(node, status).any(|it| it.id == member.id) && has_applied_log(node, status, member)
     };
     if status.leader == Some(status.id)
         && !node.groups.is_grown()
@@ -74,7 +79,7 @@ pub fn start_by_name(node: &Arc<Node>, name: &str) -> Result<(), String> {
     loop {
         let status = node.root_group.status();
         let successor = eligible_successor(node, &status, name)?;
-        if !node.root.monitor.lagging(&status).contains(&successor.id) {
+        if has_applied_log(node, &status, successor) {
             return start(node, successor.id);
         }
         if Instant::now() >= deadline {

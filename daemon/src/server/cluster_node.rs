@@ -14,7 +14,7 @@ use corering_cluster::node::{Node, NodeConfig};
 use corering_cluster::node_dir::NodeDir;
 use corering_cluster::shared_secret::SharedSecret;
 use corering_cluster::status::Cluster;
-use corering_cluster::{chaos, drain, join, leadership_transfer, listener, monitor};
+use corering_cluster::{chaos, join, leadership_transfer, listener, monitor};
 use corering_engine::Engine;
 use corering_exec::config::Settings;
 use corering_exec::exit;
@@ -267,7 +267,6 @@ impl NodeLoop<'_> {
         self.threads.set_role(Some(&service.shared));
         self.node.start_serving(client, self.release_callback(&service));
         tracing::info!("this node is now the leader: serving clients");
-        drain::step_down_if_drained(&self.node);
         let stop_reason = loop {
             match service.run(&self.program.events) {
                 StopReason::CreateCluster(reply, ..) => drop(reply.send(Err(ALREADY_A_NODE.to_owned()))),

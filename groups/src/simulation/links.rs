@@ -46,6 +46,43 @@ fn leaders_leave_both_ends_of_a_broken_link_and_return_after_its_repair() {
 }
 
 #[test]
+fn a_drained_node_leads_only_while_no_other_is_reached_by_all() {
+    let run = |cluster: &Rc<Cluster>| {
+        cluster.split_into(4);
+        let root = cluster.root_leader().unwrap().own_node().unwrap();
+        let [one, other, drained] = [0, 1, 2].map(|offset| NodeId((root.0 + offset) % 3));
+        cluster.holders.lock().remove(&drained.0);
+        cluster.settle();
+        let leaders = || Vec::from_iter(cluster.leaders().iter().map(|(node, it)| (*node, it.term)));
+        let cut = || [(one, other), (other, one)].into_iter().for_each(|(from, to)| cluster.world.partition(from, to));
+        let await_rest_at_drained = || {
+            cluster.wait_until("the drained node leads all groups", || {
+                let knows_all = |node: &crate::Groups| node.view().groups.values().all(|it| it.leader == Some(drained));
+                cluster.nodes.borrow().values().all(|node| knows_all(node))
+            });
+            let before = leaders();
+            cluster.run_for(40 * FAILOVER);
+            assert_eq!(leaders(), before);
+        };
+        cut();
+        await_rest_at_drained();
+        cluster.world.heal();
+        cluster.wait_until("it hands the groups back", || {
+            cluster.view().groups.values().all(|it| it.leader.is_some_and(|node| node != drained))
+        });
+        cut();
+        await_rest_at_drained();
+        // A node that can hold data replaces it, and leads in its place.
+        cluster.holders.lock().insert(3);
+        cluster.wait_until("the new node leads all groups", || {
+            let is_moved = |it: &crate::GroupView| it.leader == Some(NodeId(3)) && !it.members.contains(drained);
+            cluster.view().groups.values().all(is_moved)
+        });
+    };
+    for_each_seed(0..2, |seed| with_cluster(seed, 4, Link::RELIABLE, |_| (), run));
+}
+
+#[test]
 fn a_node_that_accepts_no_connections_leads_nothing_until_it_does_again() {
     let run = |cluster: &Rc<Cluster>| {
         cluster.split_into(4);
