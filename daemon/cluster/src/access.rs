@@ -6,7 +6,7 @@
 
 use std::sync::{Arc, Weak};
 
-use aws_lc_rs::hmac;
+use aws_lc_rs::{digest, hmac};
 use corering_acl::{AclFile, Users};
 use corering_exec::config::{Settings, TlsMode};
 use corering_tls::Tls;
@@ -43,6 +43,18 @@ impl Access {
         }
         digest.update(&[self.settings.tls as u8, self.settings.tls_ca_cert_file.is_some().into()]);
         hex(digest.sign().as_ref())
+    }
+
+    /// The other settings that decide which clients a node admits, by name. They are not in the
+    /// [digest](Access::digest), which must equal that of older releases.
+    pub(crate) fn tls_settings(&self) -> Vec<(&'static str, Value)> {
+        let Some(tls) = &self.tls else { return Vec::new() };
+        let mut cas = digest::Context::new(&digest::SHA256);
+        tls.client_cas().iter().for_each(|ca| cas.update(ca));
+        vec![
+            ("tls-ca-cert-file", hex(cas.finish().as_ref()).into()),
+            ("tls-protocols", self.settings.tls_version.map_or(0, |version| version as u8 + 1).into()),
+        ]
     }
 }
 

@@ -74,7 +74,8 @@ pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKi
                 format!("{weak} {what}, unlike {strong}: clients of {strong} may fail while {weak} is the leader");
             problems.insert((number, ProblemKind::Protection), text);
         } else if peer.other_users_since.zip(peer.checked_at).is_some_and(|(since, at)| at > since + USERS_LAG) {
-            let text = format!("{other_name} and {own_name} have different users, passwords or TLS settings");
+            let which = peer.other_tls_setting.map(|name| format!(": compare their `{name}`")).unwrap_or_default();
+            let text = format!("{other_name} and {own_name} have different users, passwords or TLS settings{which}");
             problems.insert((number, ProblemKind::OtherUsers), text);
         }
     }

@@ -58,8 +58,10 @@ pub struct PeerState {
     pub protection: Option<Protection>,
     /// For a legacy node: the term in which its client port showed `protection`.
     pub probed_term: Option<Term>,
-    /// Since when its users, passwords or TLS mode have differed from this node's.
+    /// Since when its users, passwords or TLS settings have differed from this node's.
     pub other_users_since: Option<std::time::Instant>,
+    /// One of the [TLS settings](super::access::Access::tls_settings) that differ.
+    pub other_tls_setting: Option<&'static str>,
     pub refuses_writes: bool,
     /// As its status says, if it leads the root group.
     pub are_writes_stopped: bool,
@@ -227,6 +229,7 @@ impl PeerDirectory {
             "about": own_info.or_else(|| Some(self.find_listed(key)?.1)).map(|info| info.to_json()),
             "protection": access.protection().to_json(),
             "users": access.digest(&self.first_secret),
+            "tls_settings": Value::from_iter(access.tls_settings()),
             "proofs": self.removals().proofs(&self.first_secret, [key, to]),
         })
     }
@@ -241,9 +244,13 @@ impl PeerDirectory {
         let digest = access.digest(&self.first_secret);
         // Not in the digest, which must equal that of older releases.
         let by_certificate = protection.and_then(|theirs| theirs.users_by_certificate);
+        let differs = |(name, own): &(&str, Value)| greeting["tls_settings"].get(name).is_some_and(|it| it != own);
+        let other_tls_setting = access.tls_settings().into_iter().find(differs).map(|(name, _)| name);
         self.update_peer(key, |peer| {
+            peer.other_tls_setting = other_tls_setting;
             (peer.is_legacy, peer.protection, peer.probed_term) = (protection.is_none(), protection, None);
             let has_other_users = greeting["users"].as_str().is_some_and(|users| users != digest)
+                || other_tls_setting.is_some()
                 || by_certificate.is_some_and(|theirs| theirs != access.settings.users_by_certificate);
             peer.other_users_since =
                 has_other_users.then(|| peer.other_users_since.unwrap_or_else(std::time::Instant::now));

@@ -342,6 +342,30 @@ fn the_status_names_a_node_that_ignores_the_users_of_certificates() {
 }
 
 #[test]
+fn the_status_names_a_node_that_admits_other_tls_clients() {
+    use crate::group_operations::{await_status, first_node, join, status};
+    let (one, other) = (TestCa::new(), TestCa::new());
+    let [cert, key] = one.issue("server", "127.0.0.1");
+    let listing = |name, cas: &[&TestCa]| {
+        std::fs::write(one.path(name), String::from_iter(cas.iter().map(|ca| ca.issuer.pem()))).unwrap();
+        one.path(name).display().to_string()
+    };
+    let (both, reordered) = (listing("both", &[&one, &other]), listing("reordered", &[&other, &one, &other]));
+    let flags = ["--tls", "optional", "--tls-cert-file", &cert, "--tls-key-file", &key, "--tls-ca-cert-file"];
+    let mut cluster = first_node(&[], &[&flags[..], &[&both]].concat(), |_| ());
+    join(&mut cluster, 1, &[&flags[..], &[&both]].concat());
+    let mut admin = Client::connect(cluster.port(1));
+    for (name, different, same) in
+        [("tls-ca-cert-file", &*listing("one", &[&one]), &*reordered), ("tls-protocols", "TLSv1.3", "both")]
+    {
+        admin.ok(&format!("CONFIG SET {name} {different}"));
+        await_status(&cluster, &format!("TLS settings: compare their `{name}`"));
+        admin.ok(&format!("CONFIG SET {name} {same}"));
+        until("the settings are equal", || !status(&cluster).contains("TLS settings"));
+    }
+}
+
+#[test]
 fn certificates_that_limit_nobody_draw_a_warning() {
     let (files, [trusted, _]) = (openssl_cert("server"), openssl_cert("ca"));
     for (more, expected) in [

@@ -27,6 +27,8 @@ pub struct Tls {
     required: bool,
     /// When clients accept the server's certificate, in seconds since 1970.
     validity: RangeInclusive<i64>,
+    /// Sorted, and without repetitions.
+    client_cas: Vec<CertificateDer<'static>>,
 }
 
 fn now() -> i64 {
@@ -77,6 +79,7 @@ impl Tls {
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(versions)
             .map_err(|error| format!("tls: {error}"))?;
+        let mut client_cas = Vec::new();
         let builder = match &settings.tls_ca_cert_file {
             None => builder.with_no_client_auth(),
             Some(path) => {
@@ -87,6 +90,9 @@ impl Tls {
                         "tls-ca-cert-file has an expired certificate; a CA is trusted for as long as it is listed"
                     );
                 }
+                client_cas.clone_from(&listed);
+                client_cas.sort_unstable_by(|one, other| one.as_ref().cmp(other));
+                client_cas.dedup();
                 let verifier = ClientVerifier::new(listed, Arc::clone(&provider));
                 builder.with_client_cert_verifier(verifier.map_err(failed)?)
             }
@@ -103,7 +109,7 @@ impl Tls {
         })?;
         let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
         config.ignore_client_order = true;
-        Ok(Some(Tls { config: Arc::new(config), required: settings.tls == TlsMode::Yes, validity }))
+        Ok(Some(Tls { config: Arc::new(config), required: settings.tls == TlsMode::Yes, validity, client_cas }))
     }
 
     pub fn config(&self) -> Arc<ServerConfig> {
@@ -113,6 +119,11 @@ impl Tls {
     /// Also true before the certificate is valid.
     pub fn has_expired(&self) -> bool {
         !self.validity.contains(&now())
+    }
+
+    /// The certificates of `tls-ca-cert-file`, in an order that does not depend on the file's.
+    pub fn client_cas(&self) -> &[CertificateDer<'static>] {
+        &self.client_cas
     }
 
     pub fn is_required(&self) -> bool {
