@@ -82,6 +82,11 @@ pub fn file_name(db_id: u64, after: CommitTs) -> String {
     format!("{db_id:016x}-{:020}.kept", after.0)
 }
 
+/// The name of a new file until its first seal is durable.
+pub fn unsealed_file_name(db_id: u64) -> String {
+    format!("{db_id:016x}.unsealed")
+}
+
 /// Parses a file name into the database id and the commit.
 pub fn parse_file_name(name: &str) -> Option<(u64, CommitTs)> {
     let (db_id, after) = name.strip_suffix(".kept")?.split_once('-')?;

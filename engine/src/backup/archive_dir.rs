@@ -2,14 +2,17 @@
 //!
 //! Guards: the writer notices when the configured path no longer leads to its directory or its
 //! newest file. An open file still accepts writes after it is removed, and a remounted disk is a
-//! different directory.
+//! different directory. A file gets its name only with a durable seal, because it may replace the
+//! one that has the archive's last seal.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
-use corering_format::log_archive::{Seal, encode_begin, encrypt_frame, file_name, gap_file_name, parse_gap_file_name};
+use corering_format::log_archive::{
+    Seal, encode_begin, encrypt_frame, file_name, gap_file_name, parse_gap_file_name, unsealed_file_name,
+};
 use corering_runtime::{File, Fs, OpenMode};
 
 use super::archive_file::{list_archive_files, scan_archive_file};
@@ -25,13 +28,16 @@ pub struct ArchiveDir {
     fs: Arc<dyn Fs>,
     db_id: u64,
     lock: Option<DirLock>,
-    newest: Option<NewestFile>,
+    /// The last file in which this writer has made a seal.
+    newest: Option<WrittenFile>,
+    /// Its successor, which still has a temporary name.
+    unsealed: Option<WrittenFile>,
     /// What [`ArchiveDir::store_gap`] has stored, unless its last call has failed.
     stored_gap: Option<Option<ArchiveGap>>,
 }
 
-/// The last file that this writer created.
-struct NewestFile {
+struct WrittenFile {
+    /// Its final name.
     path: PathBuf,
     file: Arc<dyn File>,
     len: u64,
@@ -42,7 +48,7 @@ struct NewestFile {
 
 impl ArchiveDir {
     pub fn new(fs: Arc<dyn Fs>, db_id: u64) -> ArchiveDir {
-        ArchiveDir { fs, db_id, lock: None, newest: None, stored_gap: None }
+        ArchiveDir { fs, db_id, lock: None, newest: None, unsealed: None, stored_gap: None }
     }
 
     /// Switches to what the path leads to now. True if the directory was replaced, or the newest
@@ -54,7 +60,7 @@ impl ArchiveDir {
             *self = ArchiveDir::new(fs, self.db_id);
             return Ok(true);
         }
-        let Some(NewestFile { path, file, len, .. }) = &self.newest else { return Ok(false) };
+        let Some(WrittenFile { path, file, len, .. }) = &self.newest else { return Ok(false) };
         let is_intact =
             self.fs.exists(path).map_err(failed)? && !file.is_removed() && file.size().is_ok_and(|size| size >= *len);
         if !is_intact {
@@ -118,6 +124,7 @@ impl ArchiveDir {
 
     /// Ends the current file, so that the next frame starts a new one.
     pub fn end_file(&mut self) {
+        self.unsealed = None;
         if let Some(newest) = &mut self.newest {
             newest.is_open = false;
         }
@@ -129,39 +136,55 @@ impl ArchiveDir {
         }
     }
 
+    fn open_file(&mut self) -> Option<&mut WrittenFile> {
+        self.unsealed.as_mut().or(self.newest.as_mut().filter(|newest| newest.is_open))
+    }
+
     /// Appends a frame. If no file is open, creates one for the commits after `after`.
     pub fn append(&mut self, after: CommitTs, frame: &[u8]) -> Result<()> {
-        let newest = match self.newest.take_if(|newest| newest.is_open) {
-            Some(newest) => newest,
-            None => self.create(after)?,
+        let fs = Arc::clone(&self.fs);
+        let WrittenFile { path, file, len, .. } = match self.open_file() {
+            Some(open) => open,
+            None => self.unsealed.insert(self.create(after)?),
         };
-        let NewestFile { path, file, len, .. } = self.newest.insert(newest);
-        let frame = &*encrypt_frame(self.fs.cipher(), path, *len, frame);
-        file.write_blocking(*len, frame).map_err(|error| Error::io_at("write", file.path(), *len, error))?;
+        let frame = &*encrypt_frame(fs.cipher(), path, *len, frame);
+        file.write_blocking(*len, frame).map_err(|error| Error::io_at("write", fs.root().join(path), *len, error))?;
         *len += frame.len() as u64;
         Ok(())
     }
 
-    fn create(&self, after: CommitTs) -> Result<NewestFile> {
-        let path = PathBuf::from(file_name(self.db_id, after));
-        let full_path = self.fs.root().join(&path);
-        if self.fs.exists(&path).map_err(|error| Error::io("look for", &full_path, error))? {
-            // That file starts after the same commit and has no readable later commit.
-            self.fs.remove_file(&path).map_err(|error| Error::io("remove", &full_path, error))?;
+    /// Like [`ArchiveDir::append`], but durably. A new file then gets its name.
+    pub fn append_seal(&mut self, after: CommitTs, seal: &Seal) -> Result<()> {
+        // Sync the records first, so that no crash leaves a valid seal after torn records.
+        self.sync()?;
+        self.append(after, &seal.encode())?;
+        self.sync()?;
+        let Some(sealed) = self.unsealed.take() else { return Ok(()) };
+        // A file with that name starts after the same commit, and has no readable later commit.
+        let renamed = self.fs.rename(unsealed_file_name(self.db_id).as_ref(), &sealed.path);
+        renamed.map_err(|error| Error::io("create", self.fs.root().join(&sealed.path), error))?;
+        self.newest = Some(sealed);
+        sync_dir(&self.fs, "".as_ref())
+    }
+
+    fn create(&self, after: CommitTs) -> Result<WrittenFile> {
+        let name = PathBuf::from(unsealed_file_name(self.db_id));
+        let failed = |verb, error| Error::io(verb, self.fs.root().join(&name), error);
+        if self.fs.exists(&name).map_err(|error| failed("look for", error))? {
+            self.fs.remove_file(&name).map_err(|error| failed("remove", error))?;
         }
-        let file = self.fs.open(&path, OpenMode::CreateNew).map_err(|error| Error::io("create", &full_path, error))?;
-        let header = encode_begin(self.db_id, after);
-        file.write_blocking(0, &header).map_err(|error| Error::io("write", &full_path, error))?;
-        file.sync_data_blocking().map_err(|error| Error::io("sync", &full_path, error))?;
-        sync_dir(&self.fs, "".as_ref())?;
-        Ok(NewestFile { path, file, len: header.len() as u64, synced_len: header.len() as u64, is_open: true })
+        let file = self.fs.open(&name, OpenMode::CreateNew).map_err(|error| failed("create", error))?;
+        let (path, header) = (file_name(self.db_id, after).into(), encode_begin(self.db_id, after));
+        file.write_blocking(0, &header).map_err(|error| failed("write", error))?;
+        Ok(WrittenFile { path, file, len: header.len() as u64, synced_len: 0, is_open: true })
     }
 
     /// Makes the open file durable.
-    pub fn sync(&mut self) -> Result<()> {
-        if let Some(newest) = self.newest.as_mut().filter(|newest| newest.is_open && newest.synced_len < newest.len) {
-            newest.file.sync_data_blocking().map_err(|error| Error::io("sync", newest.file.path(), error))?;
-            newest.synced_len = newest.len;
+    fn sync(&mut self) -> Result<()> {
+        let root = self.fs.root();
+        if let Some(open) = self.open_file().filter(|open| open.synced_len < open.len) {
+            open.file.sync_data_blocking().map_err(|error| Error::io("sync", root.join(&open.path), error))?;
+            open.synced_len = open.len;
         }
         Ok(())
     }

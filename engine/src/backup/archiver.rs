@@ -180,12 +180,9 @@ impl Archiver {
     fn write_seal(&mut self, after: CommitTs, progress: ArchiveProgress, wall_ms: u64) -> Result<()> {
         // After this seal, nothing else would show the next open that there is a gap.
         self.dir.store_gap(self.recorder.gap())?;
-        // Sync the records first, so that no crash leaves a valid seal after torn records.
-        self.dir.sync()?;
         let seal =
             Seal { upto: progress.upto, wall_ms, ring_version: progress.ring_version, next: progress.next.clone() };
-        self.dir.append(after, &seal.encode())?;
-        self.dir.sync()?;
+        self.dir.append_seal(after, &seal)?;
         for (shard, next) in self.client.shards().iter().zip(&progress.next) {
             if shard.with_core(|core| core.log_mut().set_archived(*next)) {
                 shard.preallocate.set();

@@ -11,7 +11,7 @@ use corering_engine::runtime::{Host, OpenMode};
 use corering_engine::{
     Durability, Engine, Error, Keyspace, Options, RestoreOptions, WatchKeys, WatchOptions, WriteOptions,
 };
-use corering_simulator::{CrashKind, Sim};
+use corering_simulator::{CrashKind, Fault, FaultRule, Faults, Sim, Trigger};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const KEYS: u64 = 5;
@@ -118,6 +118,30 @@ fn run(seed: u64) {
 #[test]
 fn a_restore_reaches_any_second() {
     (0..4).for_each(run);
+}
+
+#[test]
+fn a_new_archive_catches_up_after_its_disk_has_failed_until_a_restart() {
+    let faults = [Fault::NoSpace, Fault::WriteError, Fault::SyncError, Fault::SyncDirError, Fault::NameError];
+    for (fault, from) in faults.into_iter().flat_map(|fault| (0..6).map(move |from| (fault, from))) {
+        let sim = Sim::new(from);
+        let result = sim.block_on(async {
+            let host = sim.host();
+            let engine = Engine::open_on(Arc::clone(&host), options(1)).await.unwrap();
+            engine.backup_async("image").await.unwrap();
+            // The archive's first file then has a seal, but no commit.
+            sim.executor("pause").sleep(Duration::from_millis(1100)).await;
+            sim.add_fault(FaultRule::new("*kept*", fault, Trigger::From(from)));
+            write(&host, &engine, &sim, 1..25).await;
+            engine.close_async().await.unwrap();
+            drop(engine);
+            sim.set_faults(Faults::default());
+            Engine::open_on(host, options(1)).await.unwrap().close_async().await.unwrap();
+            try_newest_at(&sim, None, 0).await.map_err(|error| error.to_string())
+        });
+        assert_eq!(result.unwrap(), Ok(24), "{fault:?} from operation {from}");
+        sim.power_off();
+    }
 }
 
 #[test]
