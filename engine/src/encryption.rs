@@ -13,7 +13,7 @@ use std::sync::Arc;
 pub use corering_base::encryption_key::{EncryptionKey, KeyMismatch};
 use corering_base::error::{Error, Result};
 use corering_base::ids::ShardId;
-use corering_base::layout::{KEYRING_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry};
+use corering_base::layout::{GROUPS_DIR, KEYRING_FILE, MEMBER_FILE, NODE_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry};
 use corering_base::options::Options;
 use corering_format::encrypted_record::NOT_AUTHENTIC;
 use corering_format::keyring::{Keyring, Keys};
@@ -220,8 +220,18 @@ fn open_keyring(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Unlocked> {
     if !has_data(&fs)? && !is_cluster_backup(&list(&fs, "")?) {
         return Err(Error::invalid(format!("{} holds no database", fs.root().display())));
     }
+    if is_replica_of_data_group(&**host) {
+        let what = "is a part of a node, whose keyring it uses: give the node's directory, two levels up";
+        return Err(Error::invalid(format!("{} {what}", fs.root().display())));
+    }
     let is_encrypted = has_keyring(&fs)? || root_error(&fs)?.is_some_and(|error| error.is_wrong_key());
     Err(if is_encrypted { lost_keyring_error(&fs) } else { KeyMismatch::NotEncrypted.error(&fs.root()) })
+}
+
+fn is_replica_of_data_group(host: &dyn Host) -> bool {
+    let (fs, has) = (host.fs(), |fs: &Arc<dyn Fs>, name: &str| fs.exists(Path::new(name)).unwrap_or(false));
+    let is_node = |fs| [GROUPS_DIR, NODE_FILE, KEYRING_FILE].iter().all(|name| has(&fs, name));
+    has(&fs, MEMBER_FILE) && !has(&fs, NODE_FILE) && host.fs_at(&fs.root().join("../..")).is_ok_and(is_node)
 }
 
 /// Why the first record of a database or backup cannot be read, if it cannot.

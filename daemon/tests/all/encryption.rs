@@ -261,6 +261,9 @@ fn groups_and_their_backup_store_no_plaintext() {
     std::fs::remove_dir_all(inner).unwrap();
     refuse(&["restore", &backup, &restored], "no key was given");
     run(&["restore", &backup, &restored, FLAG, &key]);
+    let counted = corering(&["salvage", &backup, &text(&home.path().join("salvaged")), "--json", FLAG, &key]);
+    let counted: serde_json::Value = serde_json::from_slice(&counted.stdout).unwrap();
+    assert_eq!(counted["keys"], Client::connect(cluster.port(0)).integer("DBSIZE"));
     assert_eq!([leaks(cluster.dir(0)), leaks(cluster.dir(1)), leaks(&backup), leaks(&restored)].concat(), "");
     verify(&mut Server::start_in(restored.as_ref(), &[FLAG, &key]).client(), 2);
 
@@ -270,6 +273,18 @@ fn groups_and_their_backup_store_no_plaintext() {
     let other = text(&cluster.dir(1));
     let rotated = corering(&["encryption", "rotate", &other, "--old-key-file", &key, "--new-key-file", &new]);
     assert!(!rotated.status.success() && format!("{rotated:?}").contains("is another node"), "{rotated:?}");
+    let (part, copy) = (format!("{node}/groups/00000"), text(&home.path().join("copy")));
+    let keys = ["--old-key-file", &key, "--new-key-file", &new];
+    for args in [
+        vec!["stat", &part, FLAG, &key],
+        vec!["check", &part, FLAG, &key],
+        vec!["backup", &part, &copy, FLAG, &key],
+        vec!["salvage", &part, &copy, FLAG, &key],
+        [&["encryption", "rotate", &part][..], &keys].concat(),
+        [&["encryption", "convert", &part, &copy][..], &keys].concat(),
+    ] {
+        refuse(&args, "is a part of a node");
+    }
     for dir in [&node, &backup] {
         run(&["encryption", "rotate", dir, "--old-key-file", &key, "--new-key-file", &new]);
         run(&["check", dir, FLAG, &new]);

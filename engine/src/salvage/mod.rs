@@ -349,7 +349,9 @@ fn audit_target(
     let client = engine.client().ignoring_intents();
     let (mut keys, mut occupied) = (0, Vec::new());
     let snapshot = client.view()?;
-    for keyspace in keyspaces.iter().copied().filter(|keyspace| *keyspace < Keyspace::FIRST_INTERNAL) {
+    let is_of_user =
+        |keyspace: &Keyspace| *keyspace < Keyspace::FIRST_INTERNAL && !Keyspace::OF_DAEMON.contains(keyspace);
+    for keyspace in keyspaces.iter().copied().filter(is_of_user) {
         let keys_before = keys;
         let mut scan = client.scan(&snapshot, ScanRange::all(keyspace))?;
         while let Some((key, value)) = scan.next_stored()? {
