@@ -320,11 +320,14 @@ impl Buffer<'_> {
         true
     }
 
-    /// Like [`Buffer::put`], but advances past the copied bytes. Returns their address.
+    /// Like [`Buffer::put`], but advances past the copied bytes. Returns their address, which is never null.
     #[inline]
     pub(crate) fn append(&mut self, bytes: &[u8]) -> Option<*const c_void> {
         let dest = self.dest;
-        if dest.is_null() || !self.put(bytes) {
+        if dest.is_null() {
+            return bytes.is_empty().then_some(c"".as_ptr().cast());
+        }
+        if !self.put(bytes) {
             return None;
         }
         // SAFETY: `bytes.len()` bytes of the buffer were just written.

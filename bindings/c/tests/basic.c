@@ -198,6 +198,9 @@ static void test_multi_get_into(corering_db *db)
     CHECK(len == there && values[2].data == NULL);
     CHECK_OK(corering_multi_get_into(db, keys, 1, NULL, NULL, 0, values, &len));
     CHECK(len == 0 && values[0].data == NULL);
+    /* An empty value needs no buffer, and still differs from a missing key. */
+    CHECK_OK(corering_multi_get_into(db, keys, 2, NULL, NULL, 0, values, &len));
+    CHECK(len == 0 && values[0].data == NULL && values[1].data != NULL && values[1].len == 0);
 }
 
 static void test_batch(corering_db *db)
