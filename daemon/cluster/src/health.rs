@@ -93,7 +93,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
         let listed: ListedMembers = (status.commit_index.0, status.members.iter().filter_map(describe).collect());
         message["members"] = json!(listed);
         message["writes_stopped"] = node.report().are_writes_stopped.into();
-        message["applying_log"] = node.is_applying_as_leader(&status).into();
+        message["applying_log"] = node.root.monitor.keeps_clients_waiting(&status).into();
     }
     message
 }

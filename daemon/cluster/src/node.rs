@@ -17,9 +17,7 @@ use corering_engine::backup::{BackupReport, ClusterBackupOptions};
 use corering_engine::format::keyring::Keyring;
 use corering_engine::pending::pending;
 use corering_engine::raft::format::peer::{is_heartbeat, may_overtake};
-use corering_engine::raft::{
-    CLOCK_SKEW_MS_MAX, Member, RaftGroup, RaftNode as GroupNode, RaftOptions, RaftStatus, Term,
-};
+use corering_engine::raft::{CLOCK_SKEW_MS_MAX, Member, RaftGroup, RaftNode as GroupNode, RaftOptions, Term};
 use corering_engine::replication::{
     Replica, ReplicaReads, VoterPolicy, convert_to_replica, fit_to_disk, send_snapshot,
 };
@@ -402,18 +400,12 @@ impl Node {
         members::leader(&self.root_group.status()).cloned()
     }
 
-    /// A leader that cannot commit its first entry does not serve either, but for another reason.
-    pub(crate) fn is_applying_as_leader(&self, status: &RaftStatus) -> bool {
-        status.commit_index.min(status.durable_index) >= status.log_range.1
-            && self.root.monitor.keeps_clients_waiting(status)
-    }
-
     /// Says so if the root group's leader does not serve yet.
     pub fn describe_applying_leader(&self) -> Option<String> {
         let status = self.root_group.status();
         let leader = members::leader(&status)?;
         let is_applying = match leader.id == status.id {
-            true => self.is_applying_as_leader(&status),
+            true => self.root.monitor.keeps_clients_waiting(&status),
             false => self.peers.peer(&NodeInfo::from_member(leader)?.key).is_applying_log,
         };
         is_applying.then(|| format!("the leader, node {}, is still applying its log", leader.node))

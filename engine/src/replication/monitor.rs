@@ -175,10 +175,13 @@ impl HealthMonitor {
         self.applied_history.lock().lagging(&reports)
     }
 
-    /// Whether this replica was elected over a second ago, and is still applying its log.
+    /// Whether this replica was elected over a second ago, and is still applying its log. A leader that
+    /// cannot commit its first entry does not serve either, but for another reason.
     pub fn keeps_clients_waiting(&self, status: &RaftStatus) -> bool {
         let is_overdue = |pending: PendingTerm| pending.term == status.term && pending.ticks > SLOW_TICKS;
-        status.leader == Some(status.id) && self.own.lock().pending_term.is_some_and(is_overdue)
+        status.leader == Some(status.id)
+            && status.commit_index.min(status.durable_index) >= status.log_range.1
+            && self.own.lock().pending_term.is_some_and(is_overdue)
     }
 
     /// Must be called at each tick while this replica applies its log.
