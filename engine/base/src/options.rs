@@ -34,8 +34,9 @@ pub const MEMTABLE_BYTES: u64 = 64 << 20;
 pub const MEMORY_MIN: u64 = 8 << 20;
 /// Minimum automatic memtable size. Smaller memtables would produce too many tables.
 const MEMTABLE_BYTES_FITTED_MIN: u64 = 256 << 10;
-/// A shard's memory budget, in memtables: one active, four waiting to be flushed, two pooled for
-/// reuse, and the equivalent of three for the tables being written, read and compacted.
+/// A shard's memory budget, in memtables: one active, four waiting to be flushed, two in the pool, and
+/// the equivalent of three for the tables being written, read and compacted. The pool may hold more, but
+/// only in place of flushed memtables: new ones take their memory from it first.
 const MEMTABLES_PER_SHARD: u64 = 10;
 /// Upper bound on the default shard count of a new embedded database.
 ///
