@@ -9,6 +9,7 @@ use corering_groups::{Findings, RootHealth, UNRESPONSIVE_AFTER, Unready};
 
 use crate::groups::status::{add_groups, describe_drains};
 use crate::health::{damaged_replicas, nodes_shutting_down, unequal_peer_settings, unreported_faults};
+use crate::leadership_transfer::has_applied_log;
 use crate::members::{describe_quorum, full_voters, leader, match_index, redis_node_id};
 use crate::monitor::{self, ProblemKind};
 use crate::node::Node;
@@ -88,6 +89,13 @@ fn of_root_group(node: &Node, status: &mut RaftStatus, transfers: Vec<TransferRe
         report.warnings.push(format!(
             "this node does not vote and will be rebuilt from a snapshot once the others have a leader: {cause}"
         ));
+    }
+    let is_applying = |it: &&Member| it.is_voter && it.id != status.id && !has_applied_log(node, status, it);
+    for Member { node, .. } in status.members.iter().filter(|it| is_leader && is_applying(it)) {
+        if !health.discounted.contains(node) {
+            let text = format!("node {node} is still applying its log: clients would wait if it had to take over");
+            report.warnings.push(text);
+        }
     }
     if is_leader && node.root_group.feature_level() < FeatureLevel::RAFT_RS {
         report.warnings.push(UPGRADE_IN_PROGRESS.to_owned());

@@ -7,6 +7,7 @@ use corering_resp::Value;
 use crate::cluster_storage::{has_value, log, run_on, value};
 use crate::common::cluster::Cluster;
 use crate::common::{Client, corering, until};
+use crate::group_operations::status;
 
 const LEN: usize = 60_000;
 /// The sizes of the backlog. A fast disk applies the first before a test has seen its effect.
@@ -63,6 +64,23 @@ fn the_status_and_the_error_name_a_leader_that_applies_its_log() {
             && String::from_utf8_lossy(&status.stdout).contains(cause)
     };
     assert!(KEYS.into_iter().any(both_name_it));
+}
+
+#[test]
+fn the_status_names_a_follower_that_applies_its_log_and_a_failover_by_command_avoids_it() {
+    let is_named_and_avoided = |keys| {
+        let cluster = with_lagging_voter(keys);
+        let is_named = || status(&cluster).contains("node 2 is still applying its log");
+        cluster.move_leader_to(0);
+        std::thread::sleep(Duration::from_secs(2));
+        if !is_named() {
+            return false;
+        }
+        Client::connect(cluster.port(0)).ok("SENTINEL FAILOVER corering");
+        until("another node leads", || cluster.leader() != 0);
+        cluster.leader() == 1
+    };
+    assert!(KEYS.into_iter().any(is_named_and_avoided));
 }
 
 #[test]
