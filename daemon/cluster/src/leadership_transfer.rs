@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corering_engine::raft::{Member, RaftGroup as _, RaftStatus, ReplicaId};
+use corering_engine::raft::{LogIndex, Member, RaftGroup as _, RaftStatus, ReplicaId};
 use corering_groups::GroupId;
 
 use super::members;
@@ -32,17 +32,28 @@ fn candidates<'a>(node: &Node, status: &'a RaftStatus) -> impl Iterator<Item = &
 }
 
 /// Whether this voter could serve clients at once.
-pub(crate) fn has_applied_log(node: &Node, status: &RaftStatus, member: &Member) -> bool {
+pub(super) fn has_applied_log(node: &Node, status: &RaftStatus, member: &Member) -> bool {
     !node.root.monitor.lagging(status).contains(&member.id)
 }
 
 /// The best candidate for leadership. A drained node is chosen only if there is no other.
 pub fn best_successor<'a>(node: &Node, status: &'a RaftStatus) -> Option<&'a Member> {
-    candidates(node, status).max_by_key(|member| {
+    let fitness =
+        |member: &Member| (has_applied_log(node, status, member), !node.groups.is_at_broken_link(member.node));
+    best_of(candidates(node, status), status, fitness)
+}
+
+/// Just after an election, a stopped voter seems responsive, and no fault of it is known.
+fn best_of<'a>(
+    candidates: impl Iterator<Item = &'a Member>,
+    status: &RaftStatus,
+    fitness: impl Fn(&Member) -> (bool, bool),
+) -> Option<&'a Member> {
+    candidates.max_by_key(|member| {
         (
+            members::match_index(status, member.id) > Some(LogIndex::ZERO),
             !is_drained(member),
-            has_applied_log(node, status, member),
-            !node.groups.is_at_broken_link(member.node),
+            fitness(member),
             members::match_index(status, member.id),
             Reverse(members::since_last_contact(status, member.id)),
         )
@@ -141,5 +152,35 @@ pub fn run(node: &Node, successor: ReplicaId) {
             return;
         }
         successor = best_successor(node, &current).map(|member| member.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_engine::raft::Term;
+    use corering_engine::runtime::peers::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn a_voter_without_a_known_fault_is_preferred_only_once_it_has_acknowledged_an_entry() {
+        let member = |n: u16| Member { id: ReplicaId(n.into()), node: NodeId(n), is_voter: true, metadata: [].into() };
+        for (acknowledged, expected) in [(0, 1), (8, 2)] {
+            let status = RaftStatus {
+                id: ReplicaId(0),
+                term: Term(1),
+                leader: Some(ReplicaId(0)),
+                members: (0..3).map(member).collect(),
+                log_range: (LogIndex::ZERO, LogIndex(9)),
+                durable_index: LogIndex(9),
+                commit_index: LogIndex(9),
+                match_indexes: vec![(ReplicaId(1), LogIndex(9)), (ReplicaId(2), LogIndex(acknowledged))],
+                since_last_contact: Vec::new(),
+            };
+            for fault in [(true, false), (false, true)] {
+                let fitness = |member: &Member| if member.id == ReplicaId(1) { fault } else { (true, true) };
+                assert_eq!(best_of(status.members[1..].iter(), &status, fitness).unwrap().id, ReplicaId(expected));
+            }
+        }
     }
 }
