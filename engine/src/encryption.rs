@@ -13,7 +13,7 @@ use std::sync::Arc;
 pub use corering_base::encryption_key::{EncryptionKey, KeyMismatch};
 use corering_base::error::{Error, Result};
 use corering_base::ids::ShardId;
-use corering_base::layout::{GROUPS_DIR, KEYRING_FILE, MEMBER_FILE, NODE_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry};
+use corering_base::layout::{KEYRING_FILE, SUPERBLOCK_FILE, ShardPaths, TopEntry};
 use corering_base::options::Options;
 use corering_format::encrypted_record::NOT_AUTHENTIC;
 use corering_format::keyring::{Keyring, Keys};
@@ -24,6 +24,7 @@ use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host};
 
 use crate::backup::{is_backup, is_cluster_backup, list, lock, read_backup_root, read_groups};
+use crate::check::{enclosing_node, refuse_part_of_node};
 use crate::shard::recover::sync_dir;
 
 /// Returns a host that reads and writes the existing database or backup in `host`'s directory.
@@ -58,9 +59,13 @@ pub fn database_id(dir: &Path, key: Option<&EncryptionKey>) -> Result<Option<u64
 }
 
 /// Fails like a wrong key if the keyring in `dir` opens with `key`, but is another database's: the
-/// first records have valid checksums, and none of them decrypts. Ignores all other problems.
+/// first records have valid checksums, and none of them decrypts. Also fails for a part of an encrypted
+/// node, which has no keyring of its own. Ignores all other problems.
 #[doc(hidden)]
 pub fn check_keyring(dir: &Path, key: Option<&EncryptionKey>) -> Result<()> {
+    if enclosing_node(dir).is_some_and(|node| has_keyring(&node).unwrap_or(false)) {
+        return refuse_part_of_node(dir);
+    }
     let fits_nothing = || -> Result<bool> {
         let fs = unlock(Arc::new(Machine::new(dir, false)?), key)?.fs();
         let records = [Path::new(SUPERBLOCK_FILE), &ShardPaths::of(ShardId(0)).manifest];
@@ -220,18 +225,13 @@ fn open_keyring(host: &Arc<dyn Host>, key: &EncryptionKey) -> Result<Unlocked> {
     if !has_data(&fs)? && !is_cluster_backup(&list(&fs, "")?) {
         return Err(Error::invalid(format!("{} holds no database", fs.root().display())));
     }
-    if is_replica_of_data_group(&**host) {
-        let what = "is a part of a node, whose keyring it uses: give the node's directory, two levels up";
-        return Err(Error::invalid(format!("{} {what}", fs.root().display())));
+    match root_error(&fs)? {
+        _ if has_keyring(&fs)? => Err(lost_keyring_error(&fs)),
+        Some(error) if error.is_wrong_key() => Err(lost_keyring_error(&fs)),
+        // The keyring is in one of the missing parts.
+        Some(incomplete) if is_cluster_backup(&list(&fs, "")?) => Err(incomplete),
+        Some(_) | None => Err(KeyMismatch::NotEncrypted.error(&fs.root())),
     }
-    let is_encrypted = has_keyring(&fs)? || root_error(&fs)?.is_some_and(|error| error.is_wrong_key());
-    Err(if is_encrypted { lost_keyring_error(&fs) } else { KeyMismatch::NotEncrypted.error(&fs.root()) })
-}
-
-fn is_replica_of_data_group(host: &dyn Host) -> bool {
-    let (fs, has) = (host.fs(), |fs: &Arc<dyn Fs>, name: &str| fs.exists(Path::new(name)).unwrap_or(false));
-    let is_node = |fs| [GROUPS_DIR, NODE_FILE, KEYRING_FILE].iter().all(|name| has(&fs, name));
-    has(&fs, MEMBER_FILE) && !has(&fs, NODE_FILE) && host.fs_at(&fs.root().join("../..")).is_ok_and(is_node)
 }
 
 /// Why the first record of a database or backup cannot be read, if it cannot.

@@ -26,6 +26,7 @@ pub fn check(settings: &Settings) -> Result<(), Failure> {
     Tls::load(settings).map(drop).map_err(Failure::usage)?;
     let shared_secret = cluster_node::shared_secret(settings)?;
     directories::refuse_backup(&settings.dir)?;
+    corering_engine::check::refuse_part_of_node(&settings.dir)?;
     corering_engine::encryption::check_keyring(&settings.dir, settings.encryption_key.as_ref())?;
     // A directory that is already a node needs no invitation.
     let dir = NodeDir::of(settings);

@@ -276,6 +276,9 @@ fn groups_and_their_backup_store_no_plaintext() {
     let (part, copy) = (format!("{node}/groups/00000"), text(&home.path().join("copy")));
     let keys = ["--old-key-file", &key, "--new-key-file", &new];
     for args in [
+        vec!["serve", "--dir", &part, "--port", "0"],
+        vec!["serve", "--dir", &part, "--port", "0", FLAG, &key],
+        vec!["salvage", &part, &copy],
         vec!["stat", &part, FLAG, &key],
         vec!["check", &part, FLAG, &key],
         vec!["backup", &part, &copy, FLAG, &key],
@@ -285,6 +288,7 @@ fn groups_and_their_backup_store_no_plaintext() {
     ] {
         refuse(&args, "is a part of a node");
     }
+    assert!(!Path::new(&part).join("node").exists());
     for dir in [&node, &backup] {
         run(&["encryption", "rotate", dir, "--old-key-file", &key, "--new-key-file", &new]);
         run(&["check", dir, FLAG, &new]);

@@ -399,4 +399,12 @@ mod tests {
         later.remove_earlier(&*unlock(sim.host(), Some(&new)).unwrap()).unwrap();
         assert_eq!([old, new].map(|key| unlock(sim.host_at("part"), Some(&key)).is_ok()), [false, true]);
     }
+
+    #[test]
+    fn parts_without_the_coordinators_are_called_incomplete_and_not_unencrypted() {
+        let sim = Sim::new(0);
+        ["00000", "00000/unfinished"].iter().for_each(|dir| sim.host().fs().create_dir(dir.as_ref()).unwrap());
+        let error = unlock(sim.host(), Some(&EncryptionKey::new([1; 32]))).map(drop).unwrap_err();
+        assert!(error.to_string().contains("is not a complete backup"), "{error}");
+    }
 }

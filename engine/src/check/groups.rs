@@ -5,11 +5,28 @@ use std::path::Path;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
-use corering_base::layout::{GROUPS_DIR, MEMBER_FILE, RESTORING_FILE};
+use corering_base::layout::{GROUPS_DIR, MEMBER_FILE, NODE_FILE, RESTORING_FILE};
+use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host};
 
 use super::{Findings, backup, check_database, list};
 use crate::backup::{is_group_dir, read_groups};
+
+/// The directory of the node, if `dir` is its replica of a data group.
+pub(crate) fn enclosing_node(dir: &Path) -> Option<Arc<dyn Fs>> {
+    let with = |dir: &Path, names: &[&str]| {
+        let fs = Machine::new(dir, false).ok()?.fs();
+        names.iter().all(|name| fs.exists(Path::new(name)).unwrap_or(false)).then_some(fs)
+    };
+    with(dir, &[MEMBER_FILE]).and_then(|_| with(&dir.join("../.."), &[GROUPS_DIR, NODE_FILE]))
+}
+
+/// Fails if `dir` is a node's replica of a data group.
+#[doc(hidden)]
+pub fn refuse_part_of_node(dir: &Path) -> Result<()> {
+    let what = "is a part of a node: give the node's directory, two levels up";
+    enclosing_node(dir).map_or(Ok(()), |_| Err(Error::invalid(format!("{} {what}", dir.display()))))
+}
 
 pub fn check_backup(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) {
     match read_groups(fs) {
