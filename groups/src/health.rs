@@ -65,6 +65,20 @@ impl Groups {
         damaged.map(|replica| replica.group).collect()
     }
 
+    /// The nodes whose voters are still applying their logs, in the groups that this node leads.
+    pub fn lagging_voters(&self) -> Vec<NodeId> {
+        let mut nodes = Vec::new();
+        for replica in self.data_replicas().iter().chain([&self.root]).filter(|it| it.leader().is_some()) {
+            let status = replica.raft.status();
+            let lagging = replica.monitor.lagging(&status);
+            let followers = status.members.iter().filter(|it| it.is_voter && it.id != status.id);
+            nodes.extend(followers.filter(|it| lagging.contains(&it.id)).map(|it| it.node));
+        }
+        nodes.sort_unstable();
+        nodes.dedup();
+        nodes
+    }
+
     /// A node whose full disk makes a group refuse writes, among the data groups that this node leads.
     pub fn refuses_writes_for(&self) -> Option<NodeId> {
         let mut led = self.data_replicas().into_iter().filter(|it| it.leader().is_some());

@@ -3,6 +3,7 @@
 //! A check exchanges greetings (`peers.rs`), the list of removals, the addresses of the other nodes
 //! and a leader's members. It notifies a node of its removal, and it finds out why a node is unreachable.
 
+use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::sync::atomic::Ordering;
@@ -75,6 +76,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["opening"] = node.groups.is_opening().into();
     message["damaged_root"] = node.root.monitor.is_damaged().into();
     message["damaged_groups"] = node.groups.damaged_groups().iter().map(|group| group.0).collect();
+    message["lagging"] = node.groups.lagging_voters().iter().map(|number| number.0).collect();
     message["full"] = node.groups.is_full().into();
     message["shutting_down"] = node.is_shutting_down.load(Ordering::Relaxed).into();
     message["refuses_for"] = node.groups.refuses_writes_for().map(|full| full.0).into();
@@ -128,6 +130,13 @@ pub(super) fn damaged_replicas(node: &Node) -> Vec<(NodeId, GroupId)> {
     let own = (node.groups.own_node(), node.groups.damaged_groups());
     let all = node.peers.others().into_iter().map(of_peer).chain([own]);
     all.flat_map(|(number, groups)| groups.into_iter().filter_map(move |group| Some((number?, group)))).collect()
+}
+
+/// The nodes whose voters are still applying their logs, as the groups' leaders report.
+pub(super) fn lagging_voters(node: &Node) -> BTreeSet<NodeId> {
+    let peers = node.peers.others().into_iter().map(|(_, info)| node.peers.peer(&info.key));
+    let reported = peers.filter(|peer| peer.unreachable.is_none()).flat_map(|peer| peer.lagging_voters);
+    reported.chain(node.groups.lagging_voters()).collect()
 }
 
 /// Passes the results of the checks in both directions to the link table.
@@ -186,9 +195,10 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     record_members(node, message);
     relay::record_versions(node, &message["rights"]);
     peers.record_greeting(from, message);
-    let damaged = serde_json::from_value::<Vec<u16>>(message["damaged_groups"].clone()).unwrap_or_default();
+    let numbers = |name: &str| serde_json::from_value::<Vec<u16>>(message[name].clone()).unwrap_or_default();
     peers.update_peer(from, |peer| {
-        peer.damaged_groups = damaged.into_iter().map(GroupId).collect();
+        peer.damaged_groups = numbers("damaged_groups").into_iter().map(GroupId).collect();
+        peer.lagging_voters = numbers("lagging").into_iter().map(NodeId).collect();
         (peer.is_opening, peer.has_damaged_root) = (message["opening"] == true, message["damaged_root"] == true);
         (peer.is_full, peer.is_shutting_down) = (message["full"] == true, message["shutting_down"] == true);
     });

@@ -78,6 +78,8 @@ pub struct PeerState {
     /// The node whose full disk makes one of the peer's data groups refuse writes.
     pub refuses_writes_for: Option<u64>,
     pub damaged_groups: Vec<GroupId>,
+    /// The nodes that are still applying the logs of groups that the peer leads.
+    pub lagging_voters: Vec<NodeId>,
     /// Identifies the peer's process. Older releases report none.
     pub run: Option<u64>,
     /// It stores entries, but does not know yet whether its tables are intact.

@@ -8,8 +8,7 @@ use corering_engine::runtime::peers::NodeId;
 use corering_groups::{Findings, RootHealth, UNRESPONSIVE_AFTER, Unready};
 
 use crate::groups::status::{add_groups, describe_drains};
-use crate::health::{damaged_replicas, nodes_shutting_down, unequal_peer_settings, unreported_faults};
-use crate::leadership_transfer::has_applied_log;
+use crate::health::{damaged_replicas, lagging_voters, nodes_shutting_down, unequal_peer_settings, unreported_faults};
 use crate::members::{describe_quorum, full_voters, leader, match_index, redis_node_id};
 use crate::monitor::{self, ProblemKind};
 use crate::node::Node;
@@ -44,7 +43,7 @@ pub(crate) fn build(node: &Node, transfers: Vec<TransferReport>) -> ClusterRepor
     {
         report.advice = format!("the leader reports that writes have stopped; {}", report.advice);
     }
-    report.advice = describe_drains(&node.groups) + &node.missing_shares().unwrap_or(report.advice);
+    report.advice = describe_drains(node) + &node.missing_shares().unwrap_or(report.advice);
     if node.is_removed() {
         report.advice = "this node was removed and is stopping, so this status is out of date".to_owned();
     }
@@ -89,13 +88,6 @@ fn of_root_group(node: &Node, status: &mut RaftStatus, transfers: Vec<TransferRe
         report.warnings.push(format!(
             "this node does not vote and will be rebuilt from a snapshot once the others have a leader: {cause}"
         ));
-    }
-    let is_applying = |it: &&Member| it.is_voter && it.id != status.id && !has_applied_log(node, status, it);
-    for Member { node, .. } in status.members.iter().filter(|it| is_leader && is_applying(it)) {
-        if !health.discounted.contains(node) {
-            let text = format!("node {node} is still applying its log: clients would wait if it had to take over");
-            report.warnings.push(text);
-        }
     }
     if is_leader && node.root_group.feature_level() < FeatureLevel::RAFT_RS {
         report.warnings.push(UPGRADE_IN_PROGRESS.to_owned());
@@ -148,6 +140,9 @@ fn warnings(node: &Node, health: &RootHealth, findings: &Findings) -> Vec<String
         }
     }
     all.extend(findings.shutting_down.iter().map(|number| format!("node {number} is shutting down")));
+    for number in lagging_voters(node).iter().filter(|number| !health.discounted.contains(number)) {
+        all.push(format!("node {number} is still applying its log: clients would wait if it had to take over"));
+    }
     all.extend(unequal_peer_settings(node));
     // With several groups, the broken links of all nodes are listed with those.
     for (one, other) in health.broken_links.iter().filter(|_| !node.groups.is_grown()) {

@@ -41,7 +41,10 @@ fn a_drained_node_leads_while_the_only_other_voter_applies_its_log() {
         cluster.admin("drain", 1);
         cluster.stop(0);
         assert!(has_value(&cluster, keys - 1, LEN));
-        log(&cluster, 1).contains("serving clients") && !log(&cluster, 2).contains("serving clients")
+        let status = corering(&["cluster", "--port", &cluster.port(1).to_string()]).stdout;
+        log(&cluster, 1).contains("serving clients")
+            && !log(&cluster, 2).contains("serving clients")
+            && String::from_utf8_lossy(&status).contains("node 1 is still draining, so do not stop it")
     };
     assert!(KEYS.into_iter().any(drained_node_leads));
 }
@@ -81,6 +84,23 @@ fn the_status_names_a_follower_that_applies_its_log_and_a_failover_by_command_av
         cluster.leader() == 1
     };
     assert!(KEYS.into_iter().any(is_named_and_avoided));
+}
+
+#[test]
+fn the_status_names_a_follower_that_applies_the_log_of_a_data_group() {
+    let is_named = |keys| {
+        let mut cluster = Cluster::new(&["--groups-per-node", "1"]);
+        cluster.run(&["cluster", "grow"]).unwrap();
+        cluster.run(&["cluster", "balance"]).unwrap();
+        cluster.stop(2);
+        fill(&cluster, keys);
+        cluster.start(2, &SLOW);
+        (0..50).any(|_| {
+            std::thread::sleep(Duration::from_millis(200));
+            status(&cluster).contains("node 2 is still applying its log")
+        })
+    };
+    assert!(KEYS.into_iter().any(is_named));
 }
 
 #[test]

@@ -121,7 +121,7 @@ fn balance(node: &Node, is_dry: bool) -> Result<String, Refusal> {
     let (view, running) = (await_leaders(groups)?, groups.orders());
     let planned =
         [groups.plan(&view, &running), Vec::from_iter(root_voters::next_step(node).map(Order::Move))].concat();
-    let Some(next) = running.iter().chain(&planned).next() else { return check_balanced(groups, &view) };
+    let Some(next) = running.iter().chain(&planned).next() else { return check_balanced(node, &view) };
     let describe = |order: &Order| {
         let details = status::progress(&view, order.group()).chain(status::split_obstacle(&view, order.group()));
         details.fold(order.to_string(), |all, one| all + "; " + &one)
@@ -138,7 +138,8 @@ fn balance(node: &Node, is_dry: bool) -> Result<String, Refusal> {
 }
 
 /// The balancer has no step to take. Says whether that is because all is well.
-fn check_balanced(groups: &Groups, view: &View) -> Result<String, Refusal> {
+fn check_balanced(node: &Node, view: &View) -> Result<String, Refusal> {
+    let groups = &node.groups;
     check_space(groups, view)?;
     await_reports(groups)?;
     if let Some(order) = groups.plan_without_space_limits(view).first() {
@@ -155,7 +156,7 @@ fn check_balanced(groups: &Groups, view: &View) -> Result<String, Refusal> {
         Some(problem) if groups.layout(view).active().count() >= groups.policy(view).replicas => {
             Err(Refusal::Wait(problem))
         }
-        Some(problem) => Ok(format!("{done} It has too few nodes: {}{problem}.", status::describe_drains(groups))),
+        Some(problem) => Ok(format!("{done} It has too few nodes: {}{problem}.", status::describe_drains(node))),
     }
 }
 

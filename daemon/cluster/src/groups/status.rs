@@ -109,13 +109,14 @@ pub(crate) fn add_groups(report: &mut ClusterReport, node: &Node, damaged: &[(No
 }
 
 /// A phrase for each node that is being drained or is drained, to precede a sentence.
-pub(crate) fn describe_drains(groups: &Groups) -> String {
+pub(crate) fn describe_drains(node: &Node) -> String {
+    let (groups, root_leader) = (&node.groups, node.elected_leader().map(|leader| leader.node));
     let describe = |node| {
         let is_needed = |view: View| {
             let leads = view.groups.values().any(|group| group.leader == Some(node));
             groups.is_reporting(&view, node) && (leads || has_replicas_to_move(groups, &view, node))
         };
-        let is_unfinished = groups.is_grown() && is_needed(groups.view());
+        let is_unfinished = root_leader == Some(node) || groups.is_grown() && is_needed(groups.view());
         format!("node {node} is {}; ", if is_unfinished { "still draining, so do not stop it" } else { "drained" })
     };
     groups.members().iter().filter(|member| is_drained(member)).map(|it| describe(it.node)).collect()
