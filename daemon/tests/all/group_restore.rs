@@ -1,7 +1,10 @@
 //! Restoring the backup of a grown cluster onto several machines (docs/groups-operations.md).
 
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use corering_connect::Connection;
 use corering_engine::Keyspace;
@@ -9,6 +12,7 @@ use corering_proof::disk::{DiskSpec, SmallDisk};
 
 use crate::cluster_groups::{TAGS, admin, expect, grow};
 use crate::cluster_library::incr;
+use crate::cluster_storage::log;
 use crate::common::cluster::Cluster;
 use crate::common::{Client, until};
 use crate::encryption::{leaks, new_key};
@@ -43,6 +47,29 @@ fn tokens(cluster: &Cluster, lock: &str) -> [i64; 4] {
     let mut client = Client::connect(cluster.port(0));
     client.cmd("SESSION.OPEN TTL 600000");
     TAGS.map(|tag| client.cmd(&format!("LOCK.ACQUIRE {{{tag}}}{lock}")).as_array().unwrap()[0].as_integer().unwrap())
+}
+
+/// Returns the invitation. Meanwhile a client retries a read of a key that exists, and must never miss it.
+fn start_beside_eager_client(cluster: &Cluster) -> String {
+    let read = |port| {
+        let (mut stream, mut reply) = (TcpStream::connect(("127.0.0.1", port))?, String::new());
+        stream.set_read_timeout(Some(Duration::from_millis(10)))?;
+        stream.write_all(b"GET a\r\n")?;
+        BufReader::new(stream).read_line(&mut reply).map(|_| reply)
+    };
+    let port = cluster.port(0);
+    std::thread::scope(|scope| {
+        let start = scope.spawn(|| {
+            let invitation = cluster.invitation("start");
+            until("it has a catalog", || log(cluster, 0).contains("now apply to all nodes"));
+            invitation
+        });
+        while !start.is_finished() {
+            assert_ne!(read(port).unwrap_or_default(), "$-1\r\n");
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        start.join().unwrap()
+    })
 }
 
 /// Starts nodes 1 and 2. `meanwhile` runs while node 1 waits for the last share.
@@ -91,7 +118,7 @@ fn encrypted_shares_become_one_cluster_and_wrong_ones_are_refused() {
     drop(old);
 
     new.start(0, &[]);
-    let joining = ["--join", &new.invitation("start")];
+    let joining = ["--join", &start_beside_eager_client(&new)];
     assert_refused(&new, 3, &joining, "but the cluster is restored from");
     assert!(admin(&new, &["balance", "--dry"]).contains("shares to join: 2/2"));
     std::fs::remove_dir_all(new.dir(3)).unwrap();

@@ -126,7 +126,9 @@ pub async fn serve(
 impl NodeConnection {
     async fn run_input(&mut self, connection: &Connection, decoder: &mut Decoder) {
         self.forwarder.catch_up(&mut self.session).await;
-        if self.forwarder.thread.forwards() {
+        // The first leader of a restored cluster has no catalog yet, but its own engine has no keys either.
+        let must_route = self.forwarder.thread.node.groups.is_grown() && !self.session.shared().is_follower();
+        if self.forwarder.thread.forwards() || must_route {
             if self.router.is_observing {
                 self.router.listeners.show(&self.session);
             }
