@@ -114,6 +114,10 @@ fn eligible_successor<'a>(node: &Node, status: &'a RaftStatus, name: &str) -> Re
     if node.groups.nodes_with_faulty_disks().contains(&successor.node) {
         return Err(format!("node {} cannot become the leader: its disk is faulty", successor.node));
     }
+    let is_at_broken_link = |number| node.groups.is_at_broken_link(number);
+    if is_at_broken_link(successor.node) && !node.groups.own_node().is_some_and(is_at_broken_link) {
+        return Err(format!("node {} cannot become the leader: one of its links is broken", successor.node));
+    }
     if candidates(node, status).all(|other| other.id != successor.id) {
         return Err(format!("node {} cannot become the leader: it is not a voter or does not respond", successor.node));
     }
