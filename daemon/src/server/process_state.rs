@@ -10,6 +10,7 @@ use corering_cluster::status::Cluster;
 use corering_engine::Engine;
 use corering_exec::config::Settings;
 use corering_exec::exit::Failure;
+use corering_lua::Sha;
 use corering_tls::Tls;
 
 use super::console::Console;
@@ -24,6 +25,8 @@ pub struct ProcessState {
     pub settings: Settings,
     /// The users, including changes made at runtime. If `None`, they come from the settings.
     accounts: Option<Accounts>,
+    /// The scripts that clients of the standalone server have loaded, for the first node.
+    scripts: Vec<(Sha, Arc<[u8]>)>,
     pub access: Arc<LiveAccess>,
     /// The setting `bind`, as resolved at startup.
     bind: Vec<String>,
@@ -58,6 +61,7 @@ impl ProcessState {
         Ok(ProcessState {
             settings,
             accounts: None,
+            scripts: Vec::new(),
             access,
             bind,
             reserved,
@@ -89,6 +93,9 @@ impl ProcessState {
             cluster,
         };
         let shared = Arc::new(Shared::new(engine, threads, init));
+        for (sha, source) in std::mem::take(&mut self.scripts) {
+            shared.scripts.load(&sha, &source);
+        }
         shared.attach_catalog();
         self.access.attach_service(&shared);
         shared
@@ -115,6 +122,7 @@ impl ProcessState {
         self.settings = shared.services.settings().as_ref().clone();
         self.access.remember(shared);
         self.accounts = Some(Accounts::new(shared.accounts.users().as_ref().clone()));
+        self.scripts = shared.scripts.loaded().into_iter().collect();
     }
 
     /// Returns the metrics handle. The first call starts the endpoint, if one is configured.

@@ -204,6 +204,16 @@ fn cluster_start_names_a_table_that_does_not_open() {
 }
 
 #[test]
+fn all_nodes_know_a_script_that_was_loaded_before_the_cluster_started() {
+    let load = |cluster: &mut Cluster| drop(Client::connect(cluster.port(0)).text("SCRIPT LOAD return(7)"));
+    let (cluster, sha) = (Cluster::bootstrap_after(&[], load), corering_lua::Sha::of(b"return(7)").hex());
+    cluster.move_leader_to(1);
+    for node in 0..3 {
+        assert_eq!(Client::connect(cluster.port(node)).integer(&format!("EVALSHA {sha} 0")), 7);
+    }
+}
+
+#[test]
 fn drain_does_not_count_on_a_node_that_has_just_restarted_with_damage() {
     for in_filter in [false, true] {
         let mut cluster = Cluster::bootstrap_after(&[], |cluster| Client::connect(cluster.port(0)).ok("SET key value"));
