@@ -270,11 +270,7 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
                 .map_err(with_hint)?
         }
     };
-    // The restore is complete, so a failure to look is not reported.
-    let later = unlock_dir(&backup_dir, key.as_ref()).and_then(|host| backup::describe_later_backup(&host.fs()));
-    if let Ok(Some(cause)) = later {
-        exit::warn(&format!("{cause}; the one before it was restored"));
-    }
+    warn_of_later_backup(&backup_dir, key.as_ref());
     if report.lost_ranges > 0 {
         exit::warn(&format!(
             "{} key ranges were lost with damaged blocks before the backup was taken; `corering check` lists them",
@@ -308,4 +304,11 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
         report.tables,
         report.bytes,
     ))
+}
+
+/// For a restore or salvage that is complete, so a failure to look is not reported.
+pub fn warn_of_later_backup(dir: &Path, key: Option<&EncryptionKey>) {
+    if let Ok(Some(cause)) = unlock_dir(dir, key).and_then(|host| backup::describe_later_backup(&host.fs())) {
+        exit::warn(&format!("{cause}; the one before it was restored"));
+    }
 }

@@ -26,6 +26,7 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     directories::refuse_inside_backup(&new)?;
     let key = encryption::key(matches)?;
     let report = salvage_with_key(&dir, &new, key.as_ref(), &mut |_| {})?;
+    backup::warn_of_later_backup(&dir, key.as_ref());
     if backup::has_prepared(&new, key) {
         exit::warn(backup::HAS_PREPARED);
     }

@@ -143,7 +143,8 @@ fn check_interrupted_backups(backup: &Path, target: &Path) {
     // Parts of `--per-node` were copied over an earlier backup, but not the coordinator's, which has the marker.
     let image = |prefix| backup.join("00000").join(name.replace("complete-", prefix));
     std::fs::copy(image("image-"), image("image-9")).unwrap();
-    for said in [tool(0, &["check"], &[backup]), tool(0, &["restore"], &[backup, target])] {
+    let salvaged = tool(0, &["salvage"], &[backup, &target.with_file_name("salvaged-earlier")]);
+    for said in [tool(0, &["check"], &[backup]), tool(0, &["restore"], &[backup, target]), salvaged] {
         assert!(said.contains("a node's part of it is missing"), "{said}");
     }
     std::fs::remove_dir_all(target).unwrap();

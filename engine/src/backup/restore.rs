@@ -28,7 +28,7 @@ use super::archive_file::highest_start;
 use super::archive_replay::ArchiveReplay;
 use super::copier::{TableCopier, TransferMethod};
 use super::create::lost_ranges;
-use super::store::{BACKUP_ROOT_FILE, backup_table_path, list, lock, read_backup_root};
+use super::store::{BACKUP_ROOT_FILE, TABLES, UNFINISHED, backup_table_path, list, lock, read_backup_root};
 use crate::encryption::{EncryptionKey, copy_keyring, unlock_dir};
 use crate::open::remove_orphan_shards;
 use crate::root::above_all_issued;
@@ -306,6 +306,10 @@ pub fn check_openable(fs: &Arc<dyn Fs>, has_superblock: bool) -> Result<()> {
         return Err(Error::Incompatible { path: fs.root(), what: what.to_owned() });
     }
     if !exists(RESTORING_FILE)? {
+        if !has_superblock && exists(UNFINISHED)? && exists(TABLES)? {
+            let what = "this is an unfinished backup, not a database; repeat the backup, or choose another directory";
+            return Err(Error::Incompatible { path: fs.root(), what: what.to_owned() });
+        }
         return Ok(());
     }
     if has_superblock {

@@ -39,6 +39,10 @@ fn a_wrong_directory_is_a_usage_error() {
         assert!(status == 1 && stderr.contains(cause), "{cause}: {status}: {stderr}");
     }
     assert!(!home.path("new").exists());
+    // A first backup that is interrupted leaves tables without an image.
+    std::fs::remove_file(home.path("image/image")).unwrap();
+    let refusal = corering_engine::Engine::open(home.path("image"), Default::default()).err().unwrap().to_string();
+    assert!(refusal.contains("is an unfinished backup"), "{refusal}");
     // Corruption has its own exit status.
     std::fs::remove_file(home.path("data/superblock")).unwrap();
     assert_eq!(expect_failure(&home.run("backup", &["data", "new"], &[])).0, 2);
