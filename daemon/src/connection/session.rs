@@ -356,11 +356,19 @@ impl Session {
         self.server.shared.cluster.as_ref()
     }
 
-    /// Requests that this database become the first replica of a new cluster.
-    pub fn create_cluster(&self, algorithm: Algorithm) -> oneshot::Receiver<Result<String, String>> {
-        let (sender, receiver) = oneshot::channel();
+    /// Requests that this database become the first replica of a new cluster. Returns the invitation.
+    pub async fn create_cluster(&self, algorithm: Algorithm) -> Result<String, String> {
+        let (sender, mut receiver) = oneshot::channel();
         self.server.shared.control.send(ControlEvent::CreateCluster(sender, self.info().laddr.clone(), algorithm));
-        receiver
+        // A server that stops reads no more requests, and waits for this connection.
+        loop {
+            let is_stopping = self.shared().services.is_stopping();
+            match receiver.try_recv() {
+                Ok(Some(answer)) => return answer,
+                Ok(None) if !is_stopping => self.sleep(Duration::from_millis(2)).await,
+                Ok(None) | Err(_) => return Err("the server is shutting down, or is starting a cluster".to_owned()),
+            }
+        }
     }
 
     // -- mutators for handlers

@@ -204,6 +204,16 @@ fn cluster_start_names_a_table_that_does_not_open() {
 }
 
 #[test]
+fn a_second_cluster_start_does_not_hold_up_the_first() {
+    let mut cluster = Cluster::unstarted(&[]);
+    cluster.start(0, &[]);
+    let mut streams = [(); 8].map(|()| std::net::TcpStream::connect(("127.0.0.1", cluster.port(0))).unwrap());
+    streams.iter_mut().for_each(|stream| drop(std::io::Write::write_all(stream, b"CLUSTER START\r\n")));
+    until("it leads", || log(&cluster, 0).contains("serving clients"));
+    assert!(!log(&cluster, 0).contains("did not read their replies"));
+}
+
+#[test]
 fn all_nodes_know_a_script_that_was_loaded_before_the_cluster_started() {
     let load = |cluster: &mut Cluster| drop(Client::connect(cluster.port(0)).text("SCRIPT LOAD return(7)"));
     let (cluster, sha) = (Cluster::bootstrap_after(&[], load), corering_lua::Sha::of(b"return(7)").hex());

@@ -40,8 +40,7 @@ pub fn start<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<
             return Err(CommandError::fixed("ERR this server is already a cluster node"));
         }
         let algorithm = parse_start(request)?;
-        let invitation =
-            session.create_cluster(algorithm).await.unwrap_or_else(|_| Err("the server is shutting down".to_owned()));
+        let invitation = session.create_cluster(algorithm).await;
         session.reply().bulk(invitation.map_err(command_error)?.as_bytes());
         Ok(())
     })
