@@ -140,7 +140,10 @@ fn warnings(node: &Node, health: &RootHealth, findings: &Findings) -> Vec<String
         }
     }
     all.extend(findings.shutting_down.iter().map(|number| format!("node {number} is shutting down")));
-    for number in lagging_voters(node).iter().filter(|number| !health.discounted.contains(number)) {
+    // The last report of a stopped node falls behind too.
+    let has_other_trouble = |number| health.discounted.contains(number) || findings.unreachable.contains(number);
+    let lagging = lagging_voters(node);
+    for number in lagging.iter().filter(|number| !has_other_trouble(number)) {
         all.push(format!("node {number} is still applying its log: clients would wait if it had to take over"));
     }
     all.extend(unequal_peer_settings(node));

@@ -104,6 +104,18 @@ fn the_status_names_a_follower_that_applies_the_log_of_a_data_group() {
 }
 
 #[test]
+fn the_status_does_not_say_that_an_unreachable_node_applies_its_log() {
+    let mut cluster = Cluster::new(&["--failover", "2000"]);
+    cluster.nodes[2] = None;
+    for _ in 0..20 {
+        fill(&cluster, 1);
+        let said = status(&cluster);
+        assert!(!said.contains("is unreachable") || !said.contains("node 2 is still applying"), "{said}");
+        std::thread::sleep(Duration::from_millis(150));
+    }
+}
+
+#[test]
 fn growth_waits_until_every_voter_has_applied_its_log() {
     let waits = |keys| {
         let mut cluster = with_lagging_voter(keys);
