@@ -188,3 +188,43 @@ def test_a_signal_handler_that_uses_the_batch_loses_and_repeats_nothing(db: core
             return at
 
     assert asyncio.run(main()) > 20
+
+
+@pytest.mark.parametrize("target", ["batch", "committed batch", "transaction"])
+@pytest.mark.parametrize("handler", ["flush", "commit", "incr", "raise"])
+def test_each_update_gets_its_own_result_despite_a_signal_handler(db: corering.Database, target: str, handler: str) -> None:
+    def run(at: int) -> bool:
+        events, updates = itertools.count(), {}
+        writes: Any = db.transaction(durability="none") if target == "transaction" else db.batch(durability="none")
+
+        def incr(by: int) -> None:
+            updates[by] = writes.incr(b"%d/%d" % (at, by), by)
+
+        def interrupt(*_: Any) -> None:
+            if next(events) != at:
+                return
+            if handler == "raise":
+                raise KeyboardInterrupt
+            if handler == "incr":
+                incr(4)
+            elif target != "transaction":
+                with contextlib.suppress(*[corering.BusyError] if target == "committed batch" else []):
+                    getattr(writes, handler)()
+
+        with writes:
+            if target == "committed batch":
+                writes.commit()
+            with contextlib.suppress(KeyboardInterrupt):
+                sys.setprofile(interrupt)
+                try:
+                    incr(1)
+                    writes.put(b"%d/put" % at, b"")
+                finally:
+                    sys.setprofile(None)
+            incr(2)
+            incr(3)
+        assert all(update.result == int(db[b"%d/%d" % (at, by)]) == by for by, update in updates.items()), at
+        assert handler == "raise" or b"%d/put" % at in db, at
+        return next(events) > at
+
+    assert next(at for at in itertools.count() if not run(at)) > 10

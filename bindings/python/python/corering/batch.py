@@ -26,7 +26,7 @@ from .settings import (
     keyspace_number,
     write_options,
 )
-from .updates import Deferred, Updates, buffering_function, resolve, take_results
+from .updates import Deferred, Updates, buffering_function, call_and_record, resolve, take_results
 from .warning import warn
 
 if TYPE_CHECKING:
@@ -56,12 +56,12 @@ class Writes:
         if update is None:
             check(call(self.raw, *arguments))
         else:
-            check(call(self.raw, *arguments, ffi.NULL))
-            self.updates.append(update)
+            call_and_record(call, (self.raw, *arguments, ffi.NULL), self.updates, update)
 
     def clear(self) -> None:
         check(lib.corering_batch_clear(self.raw))
-        self.updates = []
+        # In place, because an interrupted `add` may refer to the list.
+        self.updates.clear()
 
     def __len__(self) -> int:
         count = ffi.new("size_t *")
@@ -97,6 +97,8 @@ class Batch(Updates):
         self._uncommitted: Optional[Writes] = None
         #: While such a call runs: the one that `_uncommitted` becomes again if the call fails.
         self._if_failed: Optional[Writes] = None
+        #: Whether a write is being added to `_batch` and its copies.
+        self._is_copying = False
         #: Greenlets that share the batch commit one after another.
         self._lock = threading.Lock() if is_cooperative() else _NO_LOCK
         #: The threads or greenlets that are in a blocking commit, or wait for their turn.
@@ -119,6 +121,9 @@ class Batch(Updates):
         """Adds a put. With a `session`, the key is deleted when the session ends."""
         key, value = as_bytes(key), as_value(value)
         options = write_options(ttl, expires_at, None, keyspace_number(keyspace, self._db), None, session)
+        if self._uncommitted is not None:
+            self._add_to_all("put", (key, len(key), value, len(value), options))
+            return self
         check(lib.corering_batch_put(self._batch.raw, key, len(key), value, len(value), options))
         if self._uncommitted is not None:
             for copy in self._copies():
@@ -129,6 +134,9 @@ class Batch(Updates):
         """Adds a delete."""
         key = as_bytes(key)
         options = write_options(None, None, None, keyspace_number(keyspace, self._db))
+        if self._uncommitted is not None:
+            self._add_to_all("delete", (key, len(key), options))
+            return self
         check(lib.corering_batch_delete(self._batch.raw, key, len(key), options))
         if self._uncommitted is not None:
             for copy in self._copies():
@@ -138,10 +146,23 @@ class Batch(Updates):
     def _add(self, name: str, arguments: tuple[Any, ...], update: Optional[Deferred[Any]] = None) -> None:
         if self._committers:
             self._refuse_reentry()
-        self._batch.add(name, arguments, update)
         if self._uncommitted is not None:
+            self._add_to_all(name, arguments, update)
+            return
+        self._batch.add(name, arguments, update)
+        # A signal handler may have committed the batch meanwhile, with or without this update.
+        if self._uncommitted is not None and not (update and update.done):
             for copy in self._copies():
                 copy.add(name, arguments, update)
+
+    def _add_to_all(self, name: str, arguments: tuple[Any, ...], update: Optional[Deferred[Any]] = None) -> None:
+        was_copying = self._is_copying
+        try:
+            self._is_copying = True
+            for writes in (self._batch, *self._copies()):
+                writes.add(name, arguments, update)
+        finally:
+            self._is_copying = was_copying
 
     def _copies(self) -> list[Writes]:
         return [copy for copy in (self._uncommitted, self._if_failed) if copy is not None]
@@ -187,6 +208,8 @@ class Batch(Updates):
     @contextlib.contextmanager
     def _alone(self) -> Iterator[None]:
         self._refuse_reentry()
+        if self._is_copying:
+            raise BusyError("a write is being added to the batch by the code that this call has interrupted", lib.CORERING_ERROR_BUSY)
         caller = threading.get_ident()
         try:
             self._committers.add(caller)

@@ -43,7 +43,7 @@ from .settings import (
     read_options,
     write_options,
 )
-from .updates import Deferred, Updates, buffering_function, resolve, take_results
+from .updates import Deferred, Updates, buffering_function, call_and_record, resolve, take_results
 from .working import refuse_generator
 
 if TYPE_CHECKING:
@@ -107,7 +107,8 @@ class TransactionBase(Updates):
         """`keeps` is an object that must live as long as the transaction."""
         self._home, self._owner = home, keeps
         self._db = home.db
-        self._updates: list[Deferred[Any]] = []
+        #: Each blind update, with a pointer to the index of its result.
+        self._added: list[tuple[Deferred[Any], Any]] = []
         self._open = True
         self._committed = False
         self._has_written = False
@@ -221,10 +222,16 @@ class TransactionBase(Updates):
             check(call(self._tx, *arguments))
         else:
             index = ffi.new("size_t *")
-            check(call(self._tx, *arguments, index))
-            # This drops the updates that were rolled back to a savepoint.
-            self._updates[index[0] :] = [update]
+            call_and_record(call, (self._tx, *arguments, index), self._added, (update, index))
         self._has_written = True
+
+    @property
+    def _updates(self) -> list[Deferred[Any]]:
+        updates: list[Deferred[Any]] = []
+        for update, index in self._added:
+            # This drops the updates that were rolled back to a savepoint.
+            updates[index[0] :] = [update]
+        return updates
 
     def _count(self, prefix: Optional[BytesLike], keyspace: KeyspaceLike, range_: Selection) -> int:
         options, kept = range_options(self._db, prefix, keyspace=keyspace, **range_)

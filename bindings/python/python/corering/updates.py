@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import datetime
+import itertools
+import operator
 from typing import TYPE_CHECKING, Any, Callable, Generic, Optional, TypeVar
 
 from ._native import ffi, lib
+from .errors import check
 from .locks import Session
 from .ranges import Bounds, delete_options
 from .settings import Buffer, BytesLike, Condition, KeyspaceLike, Span, as_bytes, as_value, keyspace_number, write_options
@@ -58,6 +61,17 @@ def take_results(value: Any) -> bytes:
 def buffering_function(target: str, name: str) -> Any:
     """The C function that adds the update or service operation `name` to a "batch" or "tx"."""
     return getattr(lib, f"corering_{name}_in_{target}" if name in ("mq", "saga", "cache") else f"corering_{target}_{name}")
+
+
+def call_and_record(call: Any, arguments: tuple[Any, ...], records: list[T], record: T) -> None:
+    """Calls a `buffering_function`, and appends `record` if it succeeds.
+
+    Results are matched with updates by position, so no signal handler may run between the two steps.
+    These iterators do both without executing bytecode.
+    """
+    status, same_status = itertools.tee(itertools.starmap(call, (arguments,)))
+    records.extend(itertools.compress((record,), map(operator.not_, status)))
+    check(next(same_status))
 
 
 class Updates:
