@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -192,3 +195,31 @@ def test_an_interrupted_scan_or_mirror_has_no_gap(tmp_path: Path, monkeypatch: p
             with pytest.raises(corering.ClosedError, match="interrupted"):
                 step()
         assert scan.seek() and mirror.next(0) and dict(scan) == mirror.entries and len(mirror.entries) == 800
+
+
+@pytest.mark.parametrize("outer", ["none", "same object", "other object"])
+def test_an_interrupted_release_is_finished(db: corering.Database, outer: str) -> None:
+    """A profile function stands for the handler, which raises at each call and return in turn."""
+
+    def run(at: int) -> bool:
+        lock, events = db.lock("l", durability="none"), itertools.count()
+
+        def interrupt(frame: Any, event: str, _: object) -> None:
+            # A handler runs at the start of a function, and after a call of a C function.
+            if event in ("call", "c_return") and is_releasing(frame.f_back if event == "call" else frame) and next(events) == at:
+                raise KeyboardInterrupt
+
+        def is_releasing(frame: Any) -> bool:
+            return frame is not None and (frame.f_code.co_name == "_release" or is_releasing(frame.f_back))
+
+        with {"none": contextlib.nullcontext(), "same object": lock, "other object": db.lock("l", durability="none")}[outer]:
+            try:
+                with contextlib.suppress(KeyboardInterrupt), lock:
+                    sys.setprofile(interrupt)
+            finally:
+                sys.setprofile(None)
+            assert [part.count for part in db.lock_info("l")] == ([] if outer == "none" else [1]), at
+        assert not lock.held and db.lock_info("l") == [], at
+        return next(events) > at
+
+    assert next(at for at in itertools.count() if not run(at)) > 10

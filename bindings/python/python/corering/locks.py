@@ -45,6 +45,12 @@ DEFAULT_TTL = 10.0
 _SHARE_LOST = "the shared lock was lost before the upgrade and is not held; acquire it again"
 _AMBIGUOUS = "several threads acquire this lock object, so another thread may get the wrong hold; call db.lock for each hold"
 
+#: A hold count that no release reports.
+_NOT_CALLED = 0xFFFF_FFFF
+
+#: The hold to release, if there is one, and the blocks that stay open.
+_Choice = tuple[Optional[Hold], list[Hold]]
+
 
 class SessionKey(NamedTuple):
     """The credentials for resuming a session, in this process or in another after the database is
@@ -472,11 +478,16 @@ class Lock:
         release, because a renewal after it would count as a loss.
         """
         hold.count -= 1
+        return self._settle_hold(hold)
+
+    def _settle_hold(self, hold: Hold) -> bool:
+        """The rest of `_decrement_hold`. It can be repeated if a signal handler has raised."""
         if hold.block and hold.count < hold.block[1]:
             self._leave_block(hold, hold.block[0])
         if hold.count > 0:
             return False
-        self._holds.remove(hold)
+        if hold in self._holds:
+            self._holds.remove(hold)
         hold.session._forget_hold(self.name, hold)
         hold.session._keep_alive.untrack(hold)
         return True
@@ -550,59 +561,69 @@ class Lock:
             warn(_AMBIGUOUS)
         return self._release(self._hold_to_release)
 
-    def _holds_outside_blocks(self) -> list[Hold]:
-        return [hold for hold in self._holds if hold.count > self._open_blocks.count(hold)]
+    def _holds_outside(self, blocks: list[Hold]) -> list[Hold]:
+        return [hold for hold in self._holds if hold.count > blocks.count(hold)]
 
-    def _hold_to_release(self) -> Hold:
+    def _hold_to_release(self) -> _Choice:
         """Spares other threads' `with` blocks if it can, because those release their own holds."""
         hold = self._held()
-        return hold if hold.thread is self._thread() else [hold, *self._holds_outside_blocks()][-1]
+        return hold if hold.thread is self._thread() else [hold, *self._holds_outside(self._open_blocks)][-1], self._open_blocks
 
-    def _hold_of_block(self) -> Hold:
-        """Ends a `with` block. If its hold was released early, another thread's is no substitute."""
-        thread, blocks = self._thread(), self._open_blocks
+    def _hold_of_block(self) -> _Choice:
+        """For the end of a `with` block. If its hold was released early, another thread's is no substitute."""
+        thread, blocks = self._thread(), list(self._open_blocks)
         if not blocks:
-            return self._held()
+            return self._held(), blocks
         own = [at for at, hold in enumerate(blocks) if hold.thread is thread]
         # A block may end in another thread, as in a generator. The oldest hold is nobody's successor.
         ended = blocks.pop(own[-1] if own else next((at for at, hold in enumerate(blocks) if hold.count), 0))
         for hold in (ended, *reversed(self._holds)):
             if hold.count and hold.thread is ended.thread:
-                return hold
+                return hold, blocks
         # With several holders, the release inside the block may have been on behalf of another.
-        if not self._is_exclusive and (others := self._holds_outside_blocks()):
-            return others[0]
-        raise error(lib.CORERING_ERROR_NOT_HELD, "the lock was released inside its `with` block")
+        if not self._is_exclusive and (others := self._holds_outside(blocks)):
+            return others[0], blocks
+        return None, blocks
 
-    def _release(self, choose: Callable[[], Hold]) -> bool:
-        with self._mutex:
-            # Two threads that release at once each decrement the count once.
-            hold = choose()
-            is_last = self._decrement_hold(hold)
-        session = hold.session
-        if session.is_inherited:
-            raise error(lib.CORERING_ERROR_FORKED, "the lock is held by the parent process")
-        expired = ffi.new("bool *")
+    def _release(self, choose: Callable[[], _Choice]) -> bool:
+        """If a signal handler raises, the release is finished first."""
+        hold: Optional[Hold] = None
+        is_chosen = is_last = False
         try:
-            check(
-                lib.corering_lock_release(
-                    session._db, session._key, self.name, len(self.name), hold.token, self._options, ffi.NULL, expired
-                )
-            )
+            left, expired = ffi.new("uint32_t *", _NOT_CALLED), ffi.new("bool *")
+            with self._mutex:
+                # Two threads that release at once each decrement the count once.
+                (hold, self._open_blocks), is_chosen = choose(), True
+                if hold is None:
+                    raise error(lib.CORERING_ERROR_NOT_HELD, "the lock was released inside its `with` block")
+                # Not in a call, because signal handlers run at calls.
+                hold.count -= 1
+                is_last = hold.count == 0
+                self._settle_hold(hold)
+            session, name = hold.session, self.name
+            if session.is_inherited:
+                raise error(lib.CORERING_ERROR_FORKED, "the lock is held by the parent process")
+            check(lib.corering_lock_release(session._db, session._key, name, len(name), hold.token, self._options, left, expired))
         except NotHeldError:
-            if not self._may_have_expired(hold):
+            if hold is None or not self._may_have_expired(hold):
                 raise
             return False
         except Error:
             raise
         except BaseException:
-            # A signal handler raised, perhaps before the call. Repeating the final release is
-            # harmless.
-            if is_last:
-                session._release_grant(self.name, hold.token)
+            if not is_chosen:
+                with contextlib.suppress(Error):
+                    cleans_up(self._release)(choose)
+            elif hold is not None:
+                with self._mutex:
+                    self._settle_hold(hold)
+                # Repeating the final release is harmless.
+                if left[0] == _NOT_CALLED or (is_last and left[0] == 0):
+                    hold.session._release_grant(self.name, hold.token)
             raise
         finally:
-            self._end_use(session)
+            if hold is not None and not hold.session.is_inherited:
+                self._end_use(hold.session)
         return not expired[0]
 
     def _may_have_expired(self, hold: Hold) -> bool:
