@@ -760,3 +760,8 @@ def test_a_block_that_ends_in_another_task_spares_its_successor(db: corering.Dat
             assert await adb.lock_info("l") == []
 
     asyncio.run(main())
+
+
+def test_a_session_key_does_not_print_its_secret(db: corering.Database) -> None:
+    with db.session() as session:
+        assert repr(session.key) == str(session.key) == f"SessionKey(id={session.id}, secret=<hidden>)"

@@ -60,6 +60,9 @@ class SessionKey(NamedTuple):
     id: int
     secret: bytes
 
+    def __repr__(self) -> str:
+        return f"SessionKey(id={self.id}, secret=<hidden>)"
+
 
 @dataclass(frozen=True)
 class Loss:
