@@ -501,14 +501,19 @@ public:
         }
         return session(db, key, options);
     }
-    /// Resumes a session that `detach` returned, possibly in another process. `options.ttl` sets
-    /// the keep-alive interval.
+    /// Resumes a session that `detach` returned, possibly in another process. The shorter of
+    /// its own ttl and `options.ttl` sets the keep-alive interval. A user who may not list
+    /// sessions must repeat the session's ttl.
     static result<session> try_attach(corering_db *db, corering_session key, const session_options &options = {}) {
         const status code = corering_session_keep_alive(db, &key);
         if (code < 0) {
             return failure::last(code);
         }
-        return session(db, key, options);
+        session_options resumed = options;
+        if (const auto own = options.keep_alive ? stored_ttl(db, key.id) : std::nullopt) {
+            resumed.ttl = std::min<milliseconds>(*own, options.ttl.given() ? options.ttl : session_options().ttl);
+        }
+        return session(db, key, resumed);
     }
     /// Takes ownership of the session in a completion of `completion_queue::open_session`, or
     /// returns the completion's error. Pass the options that the queue was given. Does not wait.
@@ -669,6 +674,22 @@ private:
             const milliseconds ttl = options.ttl.given() ? options.ttl : session_options().ttl;
             state_->thread = std::thread([own, ttl] { own->roster->run(own->db, own->key, ttl); });
         }
+    }
+    /* None if the listing fails or lacks the session. */
+    static std::optional<milliseconds> stored_ttl(corering_db *db, std::uint64_t id) {
+        std::vector<corering_session_info> all;
+        std::size_t count = 0;
+        status code = CORERING_BUFFER_TOO_SMALL;
+        while (code == CORERING_BUFFER_TOO_SMALL) {
+            all.resize(count + 16);
+            code = corering_session_list(db, all.data(), all.size(), &count);
+        }
+        for (std::size_t at = 0; code >= 0 && at < count; ++at) {
+            if (all[at].id == id) {
+                return milliseconds(static_cast<milliseconds::rep>(all[at].ttl_ms));
+            }
+        }
+        return std::nullopt;
     }
     static failure ended() { return failure{CORERING_ERROR_NO_SESSION, "the session has ended"}; }
     void end_quietly() noexcept {

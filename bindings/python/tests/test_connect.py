@@ -834,3 +834,12 @@ def test_a_transaction_cannot_commit_once_it_was_reported_as_not_committed(serve
             tx.put(b"k", b"v")
             assert (other.fate(tx.id) if interface == "library" else server.command("TX.FATE", tx.id.hex())) is None
         assert b"k" not in db
+
+
+def test_a_user_who_may_not_list_sessions_can_resume_one(server: Server) -> None:
+    server.command("ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-session.list")
+    with corering.connect(server.url, user="app", password="pw") as db:
+        with pytest.raises(corering.DeniedError):
+            db.sessions()
+        with db.session(key=db.session(ttl=60).detach(), ttl=60) as session:
+            session.keep_alive()

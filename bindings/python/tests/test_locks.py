@@ -765,3 +765,9 @@ def test_a_block_that_ends_in_another_task_spares_its_successor(db: corering.Dat
 def test_a_session_key_does_not_print_its_secret(db: corering.Database) -> None:
     with db.session() as session:
         assert repr(session.key) == str(session.key) == f"SessionKey(id={session.id}, secret=<hidden>)"
+
+
+@pytest.mark.parametrize(("given", "expected"), [(600, 60), (30, 30)])
+def test_a_resumed_session_is_renewed_in_time_for_its_own_ttl(db: corering.Database, given: float, expected: float) -> None:
+    with db.session(key=db.session(ttl=60).detach(), ttl=given) as session:
+        assert session._keep_alive._lease.ttl == expected

@@ -623,7 +623,8 @@ class Database(Reader):
         """Creates a session, which owns locks, or resumes the one with this `key`.
 
         It ends after `ttl` seconds without a keep-alive. One daemon thread sends the keep-alives
-        for all sessions of the database. With a `key`, `ttl` only sets their rate: repeat the session's own.
+        for all sessions of the database. With a `key`, the session keeps its own ttl, and the shorter
+        of the two sets their rate. A user who may not list sessions must repeat the session's ttl.
 
         A session outlives its process: each open of the database restarts its `ttl` and its leases.
         A `transient` session instead ends at the next open, with its locks and keys, unless its

@@ -775,6 +775,10 @@ def new_session(
         raw.id = key.id
         raw.secret = [int.from_bytes(key.secret[:8], "big"), int.from_bytes(key.secret[8:], "big")]
         check(lib.corering_session_keep_alive(db, raw))
+        if keep_alive:
+            # The user may lack the permission to list sessions.
+            with contextlib.suppress(Error):
+                ms = min([ms, *(round(it.ttl * 1000) for it in session_list(db) if it.id == key.id)])
     else:
         options, kept = session_options(ms, label, transient)
         check(lib.corering_session_open(db, options, raw))
