@@ -145,11 +145,18 @@ public:
                 return one.lost;
             }
             const auto age = std::chrono::duration_cast<milliseconds>(clock::now() - one.renewed);
-            if (!stopped_ && (busy_ || one.failed) && age >= one.ttl) {
+            if (!stopped_ && one.denied) {
+                overdue = CORERING_ERROR_DENIED;
+            } else if (!stopped_ && (busy_ || one.failed) && age >= one.ttl) {
                 overdue = CORERING_ERROR_DISCONNECTED;
             }
         }
         return ended_ && is_held ? status(CORERING_ERROR_NO_SESSION) : overdue;
+    }
+    /* A lock whose release was denied ends only with its session, so a denied renewal is then final. */
+    void release_denied() {
+        const std::lock_guard<std::mutex> held(mutex_);
+        has_stranded_lock_ = true;
     }
     void stop(bool ends_session) {
         const std::lock_guard<std::mutex> held(mutex_);
@@ -196,6 +203,8 @@ private:
         clock::time_point renewed = clock::now();
         clock::time_point due = renewed + interval();
         bool failed = false;
+        /* A renewal was denied, and none has succeeded since. */
+        bool denied = false;
         bool upgrading = false;
         status lost = CORERING_OK;
 
@@ -228,6 +237,10 @@ private:
         if (found == leases_.end()) {
             return true;
         }
+        if (number == of_session && found->second.denied && has_stranded_lock_) {
+            found->second.lost = CORERING_ERROR_DENIED;
+            return false;
+        }
         const lease then = found->second;
         const auto sent = clock::now();
         held.unlock();
@@ -245,6 +258,10 @@ private:
             one.due = sent + (one.failed ? std::min(one.interval(), milliseconds(250)) : one.interval());
             if (!one.failed) {
                 one.renewed = sent;
+                one.denied = false;
+            } else if (code == CORERING_ERROR_DENIED && std::chrono::duration_cast<milliseconds>(sent - one.renewed) < one.ttl) {
+                /* The permission may return before the lease ends. */
+                one.denied = true;
             } else if (!is_upgraded && !corering_status_is_retryable(code)) {
                 one.lost = code;
             }
@@ -260,6 +277,7 @@ private:
     std::uint64_t last_ = of_session;
     bool stopped_ = false;
     bool ended_ = false;
+    bool has_stranded_lock_ = false;
     /* Whether a renewal may be waiting for its turn or its reply. */
     bool busy_ = false;
 };
@@ -343,6 +361,7 @@ public:
         const auto raw = options_.raw();
         const status code = corering_lock_release(std::exchange(db_, nullptr), &session_, name_->data(), name_->size(),
                                                   grant_.token, &raw, &left.count, &left.expired);
+        note_release(code);
         if (code < 0) {
             return failure::last(code);
         }
@@ -415,8 +434,14 @@ private:
         if (db_ != nullptr && process_ == detail::process_id()) {
             stop_renewal();
             const auto raw = options_.raw();
-            (void)corering_lock_release(db_, &session_, name_->data(), name_->size(), grant_.token, &raw, nullptr,
-                                        nullptr);
+            note_release(corering_lock_release(db_, &session_, name_->data(), name_->size(), grant_.token, &raw,
+                                               nullptr, nullptr));
+        }
+    }
+
+    void note_release(status code) noexcept {
+        if (code == CORERING_ERROR_DENIED && is_renewed()) {
+            renewals_->release_denied();
         }
     }
 

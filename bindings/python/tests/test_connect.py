@@ -843,3 +843,30 @@ def test_a_user_who_may_not_list_sessions_can_resume_one(server: Server) -> None
             db.sessions()
         with db.session(key=db.session(ttl=60).detach(), ttl=60) as session:
             session.keep_alive()
+
+
+def renew_now(session: corering.Session) -> None:
+    for renewal in session._keep_alive.renewals():
+        renewal.lease.due = 0
+    session._home.keep_alive_thread.wake(0)
+
+
+@pytest.mark.parametrize("rule", ["-lock.renew", "-@all"])
+def test_a_denied_renewal_is_repeated(server: Server, rule: str) -> None:
+    server.command("ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all")
+    with corering.connect(server.url, user="app", password="pw") as db, db.session(ttl=600) as session, session.lock("l", ttl=600) as lock:
+        server.command("ACL", "SETUSER", "app", rule)
+        renew_now(session)
+        assert isinstance(until(lambda: lock.lost), corering.DeniedError)
+        server.command("ACL", "SETUSER", "app", "+@all")
+        until(lambda: lock.lost is None)
+
+
+def test_a_lock_whose_release_was_denied_is_not_renewed_again(server: Server) -> None:
+    server.command("ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all")
+    with corering.connect(server.url, user="app", password="pw") as db:
+        with pytest.raises(corering.DeniedError), db.session(ttl=600).lock("l") as lock:
+            server.command("ACL", "SETUSER", "app", "-@all")
+            renew_now(lock.session)
+            until(lambda: lock.lost)
+        assert isinstance(until(lambda: lock.session._keep_alive.lost), corering.DeniedError)

@@ -28,7 +28,7 @@ from .caching import AsyncCache as AsyncCache
 from .calls import Name
 from .completions import Completions, closed_error
 from .database import Batch, Database, Snapshot, open_database
-from .errors import BusyError, ClosedError, Error, NotHeldError
+from .errors import BusyError, ClosedError, DeniedError, Error, NotHeldError
 from .loading import LoadProgress
 from .locks import DEFAULT_TTL, Lock, LockEntry, LockPart, Loss, Session, SessionInfo, SessionKey, session_options
 from .maintenance import Report
@@ -719,6 +719,9 @@ class AsyncDatabase(Completions):
         except NotHeldError:
             if not lock._may_have_expired(hold):
                 raise
+        except DeniedError:
+            session._keep_alive.has_stranded_lock = True
+            raise
         except ClosedError:
             if self._db.closed:
                 raise

@@ -37,6 +37,17 @@ class _Lease:
         self.renewed_at = time.monotonic()
         self.due = self.renewed_at + ttl / 3
         self.has_failed = False
+        #: The error of a denied renewal, until one succeeds.
+        self.denied: Optional[Error] = None
+
+    def is_ended_by(self, status: int) -> bool:
+        """Records the status of a renewal. A denied one is repeated for the ttl, because the permission may return."""
+        if status >= 0:
+            self.denied = None
+        elif status == lib.CORERING_ERROR_DENIED:
+            self.denied = last_error(status)
+            return time.monotonic() > self.renewed_at + self.ttl
+        return status < 0 and not lib.corering_status_is_retryable(status)
 
 
 class _Renewal(NamedTuple):
@@ -142,6 +153,8 @@ class KeepAlive:
         #: A hold without references can never be released, so it is no longer renewed.
         self._held: weakref.WeakKeyDictionary[Hold, _Lease] = weakref.WeakKeyDictionary()
         self._is_active = False
+        #: A release was denied. That lock ends only with the session, so a denied renewal is then final.
+        self.has_stranded_lock = False
 
     def start(self) -> None:
         self._is_active = True
@@ -152,8 +165,10 @@ class KeepAlive:
         self._thread.remove(self, ends_session)
 
     def overdue(self, hold: Optional[Hold] = None) -> Optional[Error]:
-        """An error while no renewal has succeeded for the time to live of the session, or of `hold`."""
+        """An error while renewals of the session, or of `hold`, are denied, or none has succeeded for its time to live."""
         lease = self._lease if hold is None else self._held.get(hold)
+        if lease and self._is_active and (denied := lease.denied):
+            return denied
         if lease and self._is_active and (self._thread.is_busy or lease.has_failed) and time.monotonic() > lease.renewed_at + lease.ttl:
             return error(lib.CORERING_ERROR_DISCONNECTED, f"no renewal was answered for {lease.ttl:g} s, so others may hold the lock")
         return None
@@ -170,26 +185,27 @@ class KeepAlive:
 
     def renewals(self) -> list[_Renewal]:
         with self._thread.lock:
-            locks = [_Renewal(lease, True, functools.partial(self._renew, hold)) for hold, lease in self._held.items()]
+            locks = [_Renewal(lease, True, functools.partial(self._renew, hold, lease)) for hold, lease in self._held.items()]
         return [_Renewal(self._lease, False, self._renew_session), *locks]
 
     def _renew_session(self) -> bool:
         if not self._is_active:
             return True
-        status: int = lib.corering_session_keep_alive(self._thread.db, self.key)
-        if _is_permanent_error(status):
+        gives_up = self.has_stranded_lock and self._lease.denied is not None
+        status: int = lib.CORERING_ERROR_DENIED if gives_up else lib.corering_session_keep_alive(self._thread.db, self.key)
+        if gives_up or self._lease.is_ended_by(status):
             # Unless it was closed meanwhile.
             if self._is_active:
                 self.lost = error(status, "the session could not be kept alive")
             self.stop()
         return status >= 0
 
-    def _renew(self, hold: Hold) -> bool:
+    def _renew(self, hold: Hold, lease: _Lease) -> bool:
         token = hold.token
         if not self._is_active or hold not in self._held:
             return True
         status: int = lib.corering_lock_renew(self._thread.db, self.key, hold.name, len(hold.name), token, ffi.NULL)
-        if _is_permanent_error(status):
+        if lease.is_ended_by(status):
             lost = last_error(status)
             with self._thread.lock:
                 # An upgrade replaces the token, and restarts the lease itself.
@@ -198,7 +214,3 @@ class KeepAlive:
                 hold.lost = lost
                 del self._held[hold]
         return status >= 0
-
-
-def _is_permanent_error(status: int) -> bool:
-    return status < 0 and not lib.corering_status_is_retryable(status)

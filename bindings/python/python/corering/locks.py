@@ -14,6 +14,7 @@ from ._native import ffi, lib
 from .deadlines import cleans_up, has_deadline
 from .errors import (
     ClosedError,
+    DeniedError,
     Error,
     LockHeldError,
     LockNotYetError,
@@ -399,7 +400,8 @@ class Lock:
     def lost(self) -> Optional[Error]:
         """The error with which renewing the lock or its session failed, or None. A loss is detected
         with a delay. A `DisconnectedError` means that no renewal was answered for a ttl; it goes away if
-        the lock turns out to be held still. Nothing is detected after `Session.detach`.
+        the lock turns out to be held still. So does a `DeniedError`, if the permission returns within the ttl.
+        Nothing is detected after `Session.detach`.
         """
         hold = self._guarding_hold()
         if hold is not None:
@@ -611,7 +613,9 @@ class Lock:
             if hold is None or not self._may_have_expired(hold):
                 raise
             return False
-        except Error:
+        except Error as cause:
+            if hold is not None and isinstance(cause, DeniedError):
+                hold.session._keep_alive.has_stranded_lock = True
             raise
         except BaseException:
             if not is_chosen:
