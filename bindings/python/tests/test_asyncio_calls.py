@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 from collections.abc import AsyncIterator, Awaitable
+from pathlib import Path
 from typing import Callable
 
 import corering
 import pytest
 from corering import Condition, aio
+
+from .backends import until
+from .conftest import SMALL
 
 
 def run(db: corering.Database, test: Callable[[aio.AsyncDatabase], Awaitable[None]]) -> None:
@@ -127,3 +132,24 @@ def test_loads(db: corering.Database) -> None:
         assert len(db) == 300
 
     run(db, test)
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_cancelled_task_leaves_no_session(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_shared: bool) -> None:
+    # The sessions must not expire instead.
+    monkeypatch.setitem(aio.AsyncDatabase._open_session.__kwdefaults__, "ttl", 3600)
+
+    async def test(adb: aio.AsyncDatabase) -> None:
+        for opening in adb.session(), adb.lock("held"):
+            task = asyncio.ensure_future(opening.__aenter__())
+            await asyncio.sleep(0)
+            task.cancel()
+            await asyncio.wait([task])
+        while adb._open:
+            await asyncio.sleep(0.01)
+
+    with corering.open(tmp_path, shared=True, **SMALL) as owner, owner.session(ttl=3600) as holder, holder.lock("held"):
+        opened = corering.open(tmp_path, shared=True, **SMALL) if is_shared else contextlib.nullcontext(owner)
+        with opened as db:
+            run(db, test)
+            until(lambda: [session.id for session in owner.sessions()] == [holder.id])

@@ -596,11 +596,27 @@ class AsyncDatabase(Completions):
         if key is not None:
             return await self._in_thread(lambda: self._db.session(ttl=ttl, keep_alive=keep_alive, key=key, transient=transient))
         options, kept = session_options(milliseconds(ttl), label, transient)
-        done = await self._submit(lambda at: int(lib.corering_queue_session_open(self._queue, options, at)))
+        _, outcome = await self._begin_in_turn(lambda at: int(lib.corering_queue_session_open(self._queue, options, at)))
         del kept
-        raw = ffi.new("corering_session *")
-        ffi.buffer(raw)[:] = done.value
-        session = Session(self._db._home, raw, options.ttl_ms / 1000, keep_alive, self._db)
+
+        def opened(done: Result, keep_alive: bool) -> Session:
+            raw = ffi.new("corering_session *")
+            ffi.buffer(raw)[:] = done.value
+            return Session(self._db._home, raw, options.ttl_ms / 1000, keep_alive, self._db)
+
+        def discard(_: object) -> None:
+            if not outcome.cancelled() and outcome.result().error is None:
+                opened(outcome.result(), keep_alive=True).retire()
+
+        try:
+            done = await asyncio.shield(outcome)
+        except asyncio.CancelledError:
+            # In the background, so that a silent server does not delay the cancellation.
+            outcome.add_done_callback(discard)
+            raise
+        if done.error is not None:
+            raise done.error
+        session = opened(done, keep_alive)
         session._transient = transient
         return session
 
