@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import gc
+import threading
 from collections.abc import AsyncIterator, Awaitable
 from pathlib import Path
-from typing import Callable
+from typing import Any, Callable
 
 import corering
 import pytest
@@ -153,3 +155,44 @@ def test_a_cancelled_task_leaves_no_session(tmp_path: Path, monkeypatch: pytest.
         with opened as db:
             run(db, test)
             until(lambda: [session.id for session in owner.sessions()] == [holder.id])
+
+
+@pytest.mark.parametrize("call", ["get", "scan", "cursor", "session"])
+def test_a_call_that_fails_after_its_cancellation_logs_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, call: str
+) -> None:
+    started, cancelled = threading.Event(), threading.Event()
+
+    def fail(*_: Any) -> None:
+        started.set()
+        cancelled.wait(300)
+        raise corering.ClosedError("closed meanwhile", 0)
+
+    async def use(adb: aio.AsyncDatabase) -> None:
+        if call == "get":
+            async with adb.transaction() as tx:
+                monkeypatch.setattr(tx, "_get", fail)
+                await tx.get(b"k")
+        elif call == "session":
+            async with adb.session() as session:
+                monkeypatch.setattr(session, "close", fail)
+        else:
+            monkeypatch.setattr(corering.Scan, "_fill", fail)
+            async with adb.scan() as cursor:
+                await (cursor if call == "cursor" else adb.keys()).__anext__()
+
+    async def test(adb: aio.AsyncDatabase) -> None:
+        task = asyncio.ensure_future(use(adb))
+        await asyncio.to_thread(started.wait, 300)
+        task.cancel()
+        await asyncio.sleep(0.01)
+        cancelled.set()
+        await asyncio.wait([task])
+        assert task.cancelled()
+        await asyncio.sleep(0.1)
+
+    with corering.open(tmp_path, shared=True, **SMALL), corering.open(tmp_path, shared=True, **SMALL) as guest:
+        run(guest, test)
+    monkeypatch.undo()
+    gc.collect()
+    assert [record.message for record in caplog.records if "closed meanwhile" in str(record.exc_info)] == []

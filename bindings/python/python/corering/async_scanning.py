@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar
 from .scanning import E, Scan
 from .settings import BytesLike
 from .starting import Starting
+from .threads import shield, unlogged
 
 if TYPE_CHECKING:
     from .aio import AsyncDatabase
@@ -63,7 +64,7 @@ class _Entries(AsyncIterator[T]):
 
     async def __anext__(self) -> T:
         while (entry := next(self._ready, None)) is None:
-            reading = self._reading = self._reading or self._start(functools.partial(next, self._pages, None))
+            reading = self._reading = self._reading or unlogged(self._start(functools.partial(next, self._pages, None)))
             await asyncio.wait([reading])
             # The end and an error are final.
             if (page := reading.result()) is None:
@@ -128,7 +129,7 @@ class AsyncCursor(AsyncIterator[E]):
     async def _in_thread(self, call: Callable[[], T]) -> T:
         await self._settle()
         self._running = running = self._start(call)
-        result: T = await asyncio.shield(running)
+        result: T = await shield(running)
         return result
 
     def _close(self) -> None:

@@ -15,7 +15,7 @@ from .errors import BusyError, ClosedError, check, last_error
 from .locks import Session
 from .operations import Operation, Result, result
 from .settings import DurabilityLike, Guards, write_options
-from .threads import Threads
+from .threads import Threads, shield
 
 T = TypeVar("T")
 
@@ -107,7 +107,7 @@ class Completions:
 
     async def _clean_up(self, call: Callable[[], T]) -> T:
         """Like `_in_thread`, but also after `close`, and to its end even if the task is cancelled."""
-        return await asyncio.shield(self._threads.run(call))
+        return await shield(self._threads.run(call))
 
     def _check_usable(self) -> None:
         if self._closing:

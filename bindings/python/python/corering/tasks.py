@@ -27,6 +27,7 @@ from .settings import (
     read_options,
 )
 from .starting import Starting
+from .threads import shield
 from .transactions import How, TransactionBase, scan
 from .updates import resolve
 from .watching import Event, Watch
@@ -305,7 +306,7 @@ class RemoteTransaction(AsyncTransaction):
                 self._calls -= 1
 
         self._calls += 1
-        return await asyncio.shield(run())
+        return await shield(run())
 
     async def _queue(self, send: Callable[[int], int], *, is_wait: bool) -> Result:
         if self._has_written and not is_wait and not self._calls:
@@ -367,7 +368,7 @@ class AsyncLock:
             lock._is_released = True
             await self._db._clean_up(lock.session.close)
         else:
-            await asyncio.shield(self._db._release(lock))
+            await shield(self._db._release(lock))
 
 
 # Show these classes under the module that exports them.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Callable, Optional, TypeVar
 
@@ -63,3 +64,27 @@ async def in_new_thread(call: Callable[[], T]) -> T:
         return await threads.run(call)
     finally:
         threads.stop()
+
+
+def unlogged(work: Awaitable[T]) -> asyncio.Future[T]:
+    """A future whose error asyncio does not log, although its task may be cancelled and never read it."""
+    future = asyncio.ensure_future(work)
+    future.add_done_callback(lambda _: future.cancelled() or future.exception())
+    return future
+
+
+def shield(work: Awaitable[T]) -> asyncio.Future[T]:
+    """Like `asyncio.shield`, which logs an error that follows a cancellation."""
+    inner = unlogged(work)
+    outer: asyncio.Future[T] = inner.get_loop().create_future()
+
+    def finish(_: object) -> None:
+        if outer.done() or inner.cancelled():
+            outer.cancel()
+        elif (cause := inner.exception()) is not None:
+            outer.set_exception(cause)
+        else:
+            outer.set_result(inner.result())
+
+    inner.add_done_callback(finish)
+    return outer
