@@ -182,3 +182,9 @@ def test_a_guest_warns_if_the_owner_does_not_verify_reads(tmp_path, caplog, at_o
     with corering.open(tmp_path, shared=True, verify_reads=at_owner), corering.open(tmp_path, shared=True, verify_reads=at_guest) as guest:
         guest.put(b"key", b"value")
     assert any("verify_reads has no effect" in text for text in caplog.messages) == (at_guest and not at_owner)
+
+
+def test_clear_with_a_watch_covers_the_lost_keys(damaged: Path) -> None:
+    with corering.open(damaged) as db, db.watch(b""):
+        db.clear()
+        assert list(db) == []

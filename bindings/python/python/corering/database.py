@@ -20,7 +20,7 @@ from .calls import Name, list_names
 from .compiled import compiled, new_target
 from .deadlines import cleans_up
 from .encryption import key_arguments
-from .errors import check, error
+from .errors import CorruptError, check, error
 from .holding import Parties
 from .home import Home
 from .keyspaces import Keyspace, encode_name, list_keyspaces, open_keyspace
@@ -398,18 +398,21 @@ class Database(Reader):
 
         While a watch is open, or with `history_bytes`, it instead deletes a few hundred keys at a
         time, so that watches get a change for each key. Others may then see a partial result.
-        `delete_range(b"")` is always atomic.
+        From a damaged block on, a range delete removes the rest. `delete_range(b"")` is always atomic.
         """
         if not (self._home.watches or self._keeps_history):
             self.delete_range(b"", keyspace=keyspace)
             return
         # Before the scan, which then sees every refill that was not refused.
         self.cache(keyspace).revoke_refills()
-        with self.scan(keyspace=keyspace, keys_only=True) as entries:
-            while chunk := list(itertools.islice(entries, 256)):
-                with self.batch() as batch:
-                    for entry in chunk:
-                        batch.delete(entry.key, keyspace=keyspace)
+        try:
+            with self.scan(keyspace=keyspace, keys_only=True) as entries:
+                while chunk := list(itertools.islice(entries, 256)):
+                    with self.batch() as batch:
+                        for entry in chunk:
+                            batch.delete(entry.key, keyspace=keyspace)
+        except CorruptError:
+            self.delete_range(b"", keyspace=keyspace)
 
     # -- named keyspaces --
 
