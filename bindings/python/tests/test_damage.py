@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import random
+from collections.abc import Generator
 from pathlib import Path
 from typing import Any, Callable
 
@@ -188,3 +189,18 @@ def test_clear_with_a_watch_covers_the_lost_keys(damaged: Path) -> None:
     with corering.open(damaged) as db, db.watch(b""):
         db.clear()
         assert list(db) == []
+
+
+def test_keys_and_values_do_not_look_complete_after_an_error(damaged: Path) -> None:
+    with corering.open(damaged) as db:
+        space = corering.Keyspace(db, "", 0)
+        columns: list[Any] = [db.keys(), db.values(), reversed(db), iter(space.keys()), iter(space.values())]
+        for column in columns:
+            assert isinstance(column, Generator) and column.send(None)
+            for _ in range(2):
+                with pytest.raises(corering.CorruptError):
+                    list(column)
+            with pytest.raises(KeyError):
+                column.throw(KeyError())
+            column.close()
+            assert list(column) == []

@@ -9,7 +9,7 @@ from ._native import ffi, lib
 from .compiled import compiled
 from .errors import check
 from .ranges import Bounds, Selection
-from .scanning import Scan
+from .scanning import Column, Scan
 from .settings import RAISES, Buffer, BytesLike, Condition, Entries, Estimate, FullEntry, NamedKeyspace, PutIf, Span, Value, as_bytes
 from .updates import take_results
 from .watching import Watch
@@ -152,7 +152,7 @@ class Keyspace(NamedKeyspace, MutableMapping[bytes, bytes]):
     def keys(self, prefix: Optional[BytesLike] = None, **range_: Unpack[Selection]) -> Iterable[bytes]:
         """A view of all keys. With arguments, an iterator like that of `Database.keys`."""
         if prefix is None and not range_:
-            return KeysView(self)
+            return _Keys(self)
         return self._database.keys(prefix, keyspace=self.number, **range_)
 
     def values(self) -> ValuesView[bytes]:
@@ -231,6 +231,13 @@ class Keyspace(NamedKeyspace, MutableMapping[bytes, bytes]):
         self._database.clear(keyspace=self.number)
 
 
+class _Keys(KeysView[bytes]):
+    _mapping: Keyspace
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._mapping)
+
+
 class _Items(ItemsView[bytes, bytes]):
     _mapping: Keyspace
 
@@ -242,7 +249,7 @@ class _Values(ValuesView[bytes]):
     _mapping: Keyspace
 
     def __iter__(self) -> Iterator[bytes]:
-        return (entry.value for entry in self._mapping.scan())
+        return Column("value", self._mapping.scan())
 
     def __contains__(self, value: object) -> bool:
         return any(stored == value for stored in self)

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, TypeVar, Uni
 from ._native import ffi, lib
 from .compiled import compiled
 from .ranges import Bounds, ScanOptions, Selection, bounds_options, range_options
+from .scanning import Column, new_rows, open_scan, split_rows
 from .scanning import Scan as Scan
-from .scanning import new_rows, open_scan, split_rows
 from .settings import (
     BytesLike,
     Estimate,
@@ -247,15 +247,15 @@ class Reader:
         return self.keys()
 
     def __reversed__(self) -> Iterator[bytes]:
-        return (entry.key for entry in self.scan(reverse=True, keys_only=True))
+        return Column("key", self.scan(reverse=True, keys_only=True))
 
     def keys(self, prefix: Optional[BytesLike] = None, *, keyspace: KeyspaceLike = 0, **range_: Unpack[Selection]) -> Iterator[bytes]:
         """The keys that `scan` would return, by default all of keyspace 0. It reads no value."""
-        return (entry.key for entry in self.scan(prefix, keyspace=keyspace, keys_only=True, **range_))
+        return Column("key", self.scan(prefix, keyspace=keyspace, keys_only=True, **range_))
 
     def values(self) -> Iterator[bytes]:
         """All values of keyspace 0, in the order of their keys."""
-        return (entry.value for entry in self.scan())
+        return Column("value", self.scan())
 
     def items(self) -> Scan:
         """All entries of keyspace 0, in the order of their keys."""

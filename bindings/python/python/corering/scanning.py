@@ -6,6 +6,7 @@ Guards: entries are read ahead, but the program sees the positions that it would
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Callable, Optional
 
@@ -235,6 +236,30 @@ class Scan(Iterator[E]):
     def __del__(self) -> None:
         if getattr(self, "_iterator", None) is not None:
             self.close()
+
+
+class Column(map):  # type: ignore[type-arg]
+    """The keys or the values of a scan, with the methods of a generator. A generator would end at an
+    error, as if it were complete.
+    """
+
+    _scan: Scan[Any]
+
+    def __new__(cls, field: str, scan: Scan[Any]) -> Column:
+        column = super().__new__(cls, operator.attrgetter(field), scan)
+        column._scan = scan
+        return column
+
+    def send(self, _: object) -> Any:
+        return next(self)
+
+    def throw(self, *what: Any) -> Any:
+        self.close()
+        nothing: Any = (None for _ in ())
+        return nothing.throw(*what)
+
+    def close(self) -> None:
+        self._scan.close()
 
 
 def _full_entry(key: Any, value: Any, version: int, expires_at_ms: int) -> FullEntry:
