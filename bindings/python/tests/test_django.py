@@ -248,3 +248,12 @@ def test_a_replaced_cluster_is_an_error_or_a_miss(server: Server) -> None:
     assert cache.get("k", 5) == 5
     with contextlib.suppress(corering.Error):
         cache.database.close()
+
+
+@pytest.mark.backends("directory", "shared", "server")
+@pytest.mark.parametrize("is_awaited", [False, True])
+def test_incr_version_does_not_lose_its_value_in_a_full_cache(db: corering.Database, is_awaited: bool) -> None:
+    cache = CoreringCache("", {"OPTIONS": {"database": lambda: db, "limit_bytes": 100_000, "policy": "noeviction"}})
+    cache.set("k", bytes(60_000))
+    assert (asyncio.run(cache.aincr_version("k")) if is_awaited else cache.incr_version("k")) == 2
+    assert cache.get("k", version=2) == bytes(60_000) and not cache.has_key("k")

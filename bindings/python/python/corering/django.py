@@ -329,6 +329,29 @@ class CoreringCache(BaseCache):  # type: ignore[misc]
                     return new
         raise ValueError(f"Key '{key}' not found")
 
+    def incr_version(self, key: Any, delta: int = 1, version: Optional[int] = None) -> int:
+        """Raises `ValueError`, and keeps the old version, if the cache has no room even for moving the value."""
+        version = self.version if version is None else version
+        value = self.get(key, self._missing_key, version=version)
+        if value is self._missing_key:
+            raise ValueError(f"Key '{key}' not found")
+        self.set(key, value, version=version + delta)
+        if self._ttl(DEFAULT_TIMEOUT) != 0 and not self.has_key(key, version + delta):
+            self._move(self._key(key, version), self._key(key, version + delta))
+        self.delete(key, version=version)
+        return version + delta
+
+    def _move(self, old: bytes, new: bytes) -> None:
+        """One commit, which needs no room for two copies."""
+        with self._calling():
+            space = self._space
+            if (value := space.get(old)) is not None:
+                try:
+                    with self.database.batch(durability=self._durability) as batch:
+                        batch.delete(old, keyspace=space).put(new, value, ttl=self._ttl(DEFAULT_TIMEOUT), keyspace=space)
+                except CacheFullError as cause:
+                    raise ValueError(f"the cache has no room for {new!r}") from cause
+
     def delete(self, key: Any, version: Optional[int] = None) -> bool:
         with self._calling():
             return self._cache.invalidate(self._key(key, version))
@@ -352,6 +375,9 @@ class CoreringCache(BaseCache):  # type: ignore[misc]
 
     async def aincr(self, key: Any, delta: int = 1, version: Optional[int] = None) -> Any:
         return await sync_to_async(self.incr)(key, delta, version)
+
+    async def aincr_version(self, key: Any, delta: int = 1, version: Optional[int] = None) -> int:
+        return await sync_to_async(self.incr_version)(key, delta, version)
 
     async def aget_or_set(self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: Optional[int] = None) -> Any:
         return await sync_to_async(self.get_or_set)(key, default, timeout, version)
