@@ -389,3 +389,20 @@ def test_the_keys_of_a_prepared_transaction_can_be_evicted_afterwards(db: coreri
     db.cache(0).set_limit(50_000)
     assert db.rollback_prepared("p")
     until(lambda: len(db) < 50)
+
+
+def test_a_loader_does_not_wait_for_its_own_lease(db: corering.Database) -> None:
+    cache = db.cache(0)
+    assert cache.get_or_load(b"k", lambda: cache.get_or_load(b"k", lambda: b"inner") + b"!", ttl=600, stale=600) == db[b"k"] == b"inner!"
+    cache.invalidate(b"k", stale=600)
+    assert cache.get_or_load(b"k", lambda: cache.get_or_load(b"k", bytes, stale=600) + b"!", stale=600) == b"inner!!"
+
+    async def main() -> None:
+        async with corering.aio.AsyncDatabase(db) as adb:
+
+            async def load() -> bytes:
+                return await adb.cache(0).get_or_load(b"a", lambda: b"inner") + b"!"
+
+            assert await adb.cache(0).get_or_load(b"a", load) == db[b"a"] == b"inner!"
+
+    asyncio.run(main())

@@ -6,8 +6,10 @@ Guards: a load that fails, is cancelled or cannot be stored releases its lease.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import pickle
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterator
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union
 
 from . import cache_types
@@ -27,6 +29,10 @@ T = TypeVar("T")
 
 _NOT_STORED = "a loaded value was not cached: %s"
 
+#: The database, keyspace and key of each load that the caller runs within. A task inherits them and
+#: may outlive a load, whose list is therefore emptied at its end.
+_loads: ContextVar[tuple[list[object], ...]] = ContextVar("loads", default=())
+
 
 def _value_of(found: Lookup) -> bytes:
     if found.value is None:
@@ -44,6 +50,18 @@ class _Cache(Service):
 
     def _write(self, kind: int, key: BytesLike, **fields: Any) -> Call[bool]:
         return self._call(kind, flag, key=as_bytes(key), **self._level, **fields)
+
+    def _is_loading(self, key: BytesLike) -> bool:
+        return [id(self._db), self._keyspace, bytes(as_bytes(key))] in _loads.get()
+
+    @contextlib.contextmanager
+    def _loading(self, key: BytesLike) -> Iterator[None]:
+        load: list[object] = [id(self._db), self._keyspace, bytes(as_bytes(key))]
+        _loads.set((*filter(None, _loads.get()), load))
+        try:
+            yield
+        finally:
+            load.clear()
 
     def _set_limit(self, limit_bytes: Optional[int], policy: str = "allkeys-lru") -> Call[None]:
         """Stores a limit on the size of the keyspace's keys and values; None removes it.
@@ -160,18 +178,22 @@ class Cache(_Cache):
 
         If the load fails, one waiter takes over. If that fails too, the others call `load` at once.
 
-        A value that cannot be stored, or was invalidated during the load, is still returned. A
-        loader that asks for its own key waits until its lease ends.
+        A value that cannot be stored, or was invalidated during the load, is still returned. If a
+        loader asks for its own key without a `timeout`, the inner `load` runs at once, uncached.
         """
         if not stale and (value := self._db.get(key, keyspace=self._keyspace)) is not None:
             return value
         optional_ms(ttl, "ttl")
-        found = self.lookup(key, stale=stale, lease=lease, timeout=timeout)
+        is_nested = timeout is None and self._is_loading(key)
+        found = self.lookup(key, stale=stale, lease=lease, timeout=0 if is_nested else timeout)
+        if is_nested and found.state == "busy":
+            return as_value(finished(load()))
         if found.state != "load":
             return _value_of(found)
         unused = [self._abandon(key, found.token)]
         try:
-            value = as_value(finished(load()))
+            with self._loading(key):
+                value = as_value(finished(load()))
             try:
                 self.fill(key, found.token, value, ttl=ttl, stale=stale)
                 unused.clear()
@@ -212,12 +234,16 @@ class AsyncCache(_Cache):
         if not stale and not self._db._remote and (value := self._db.get(key, keyspace=self._keyspace)) is not None:
             return value
         optional_ms(ttl, "ttl")
-        found = await self.lookup(key, stale=stale, lease=lease, timeout=timeout)
+        is_nested = timeout is None and self._is_loading(key)
+        found = await self.lookup(key, stale=stale, lease=lease, timeout=0 if is_nested else timeout)
+        if is_nested and found.state == "busy":
+            return as_value(await awaited(load()))
         if found.state != "load":
             return _value_of(found)
         unused = [self._abandon(key, found.token)]
         try:
-            value = as_value(await awaited(load()))
+            with self._loading(key):
+                value = as_value(await awaited(load()))
             try:
                 await self.fill(key, found.token, value, ttl=ttl, stale=stale)
                 unused.clear()
