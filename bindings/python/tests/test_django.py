@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -257,3 +259,21 @@ def test_incr_version_does_not_lose_its_value_in_a_full_cache(db: corering.Datab
     cache.set("k", bytes(60_000))
     assert (asyncio.run(cache.aincr_version("k")) if is_awaited else cache.incr_version("k")) == 2
     assert cache.get("k", version=2) == bytes(60_000) and not cache.has_key("k")
+
+
+def test_defaults_that_need_each_other_do_not_wait_for_their_leases(caches: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(corering.Cache, "get_or_load", functools.partialmethod(corering.Cache.get_or_load, lease=3600))
+    both = threading.Barrier(2, timeout=300)
+
+    def get(own: str, other: str) -> Any:
+        def default() -> Any:
+            both.wait()
+            return caches["default"].get_or_set(other, lambda: 1)
+
+        return caches["default"].get_or_set(own, default)
+
+    with ThreadPoolExecutor() as pool:
+        try:
+            assert list(pool.map(get, "ab", "ba", timeout=60)) == [1, 1]
+        finally:
+            caches["default"].set_many({"a": 0, "b": 0})

@@ -34,6 +34,7 @@ from .errors import (
     DisconnectedError,
     InvalidArgumentError,
     LockedError,
+    LockTimeoutError,
     OutcomeUnknownError,
     WrongStateError,
 )
@@ -44,6 +45,8 @@ from .settings import Condition
 
 # The keys whose defaults the caller is computing. A nested call must not wait for its own lease.
 _loading: ContextVar[tuple[bytes, ...]] = ContextVar("loading", default=())
+#: How long a nested `get_or_set` waits if that might deadlock, in seconds.
+_NESTED_WAIT = 1
 
 _DEFAULTS: dict[str, Any] = {
     "keyspace": "django",
@@ -304,8 +307,16 @@ class CoreringCache(BaseCache):  # type: ignore[misc]
             finally:
                 _loading.reset(outer)
 
+        # Every cycle of waits includes one for a key below a key that the waiter is loading.
+        wait = _NESTED_WAIT if any(raw < outer for outer in _loading.get()) else None
         with self._calling():
-            loaded = self._cache.get_or_load(raw, load, ttl=ttl)
+            try:
+                loaded = self._cache.get_or_load(raw, load, ttl=ttl, timeout=wait)
+            except LockTimeoutError:
+                if failures or wait is None:
+                    raise
+                loaded = load()
+                self.add(key, pickle.loads(loaded), timeout, version)
             # As in Django's own backends, a value that was set meanwhile wins.
             loaded = self._space.get(raw, loaded)
         if failures:
