@@ -228,3 +228,12 @@ def test_each_update_gets_its_own_result_despite_a_signal_handler(db: corering.D
         return next(events) > at
 
     assert next(at for at in itertools.count() if not run(at)) > 10
+
+
+def test_a_refused_update_does_not_shift_the_results(db: corering.Database) -> None:
+    for writes in db.batch(), db.transaction():
+        with writes:
+            with pytest.raises(corering.KeyTooLargeError):
+                writes.incr(bytes(1 << 20))
+            update = writes.incr(b"n")
+        assert update.result == int(db[b"n"])

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import datetime
+import functools
 import itertools
-import operator
 from typing import TYPE_CHECKING, Any, Callable, Generic, Optional, TypeVar
 
 from ._native import ffi, lib
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 T = TypeVar("T")
+
+_OK = lib.CORERING_OK
 
 
 class Deferred(Generic[T]):
@@ -58,6 +60,7 @@ def take_results(value: Any) -> bytes:
         lib.corering_value_free(value)
 
 
+@functools.cache
 def buffering_function(target: str, name: str) -> Any:
     """The C function that adds the update or service operation `name` to a "batch" or "tx"."""
     return getattr(lib, f"corering_{name}_in_{target}" if name in ("mq", "saga", "cache") else f"corering_{target}_{name}")
@@ -69,9 +72,13 @@ def call_and_record(call: Any, arguments: tuple[Any, ...], records: list[T], rec
     Results are matched with updates by position, so no signal handler may run between the two steps.
     These iterators do both without executing bytecode.
     """
-    status, same_status = itertools.tee(itertools.starmap(call, (arguments,)))
-    records.extend(itertools.compress((record,), map(operator.not_, status)))
-    check(next(same_status))
+    recorded = map({_OK: record}.__getitem__, itertools.starmap(call, (arguments,)))
+    try:
+        records += recorded
+        return
+    except KeyError as other:
+        status = other.args[0]
+    check(status)
 
 
 class Updates:
