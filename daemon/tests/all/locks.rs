@@ -282,7 +282,7 @@ fn a_guard_refuses_a_stale_holder_whatever_it_writes() {
     let server = Server::start(&["--shards", "2"]);
     let (mut old, mut new) = (server.client(), server.client());
     let (id, _) = open_session(&mut old, "TTL 600000");
-    let (live, secret) = open_session(&mut new, "");
+    let (live, secret) = open_session(&mut new, "TTL 600000");
     let put = format!("KEY.PUT k v SESSION {live} {secret}");
     let (stale, _) = acquire(&mut old, "l");
     old.ok(&format!("GUARD l {stale} SET k mine"));

@@ -44,7 +44,8 @@ impl Role {
         match self {
             Role::Leader | Role::Follower => &[],
             Role::Grown => &["--groups-per-node", "4"],
-            Role::ThreeGrown => &["--groups-per-node", "0", "--failover", "1500"],
+            // The suites expect stable leaders, and an unoptimised node on a busy machine can stall for two seconds.
+            Role::ThreeGrown => &["--groups-per-node", "0", "--failover", "3000"],
         }
     }
 }
