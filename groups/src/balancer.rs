@@ -202,8 +202,8 @@ impl Groups {
 
     /// The next leadership transfer, to a node that would not hand the group back because of a broken link.
     fn next_leader(&self, layout: &Layout) -> Option<(GroupId, NodeId)> {
-        let mut connected = layout.clone();
-        for (_, node) in connected.nodes.iter_mut().filter(|(id, _)| self.is_at_broken_link(**id)) {
+        let (mut connected, avoided) = (layout.clone(), self.nodes_to_avoid());
+        for (_, node) in connected.nodes.iter_mut().filter(|(id, _)| avoided.contains(id)) {
             if node.state == NodeState::Active {
                 node.state = NodeState::Silent;
             }

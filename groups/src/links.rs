@@ -4,7 +4,7 @@
 //! use Raft's connections, so a leader has those of all voters to which it could hand over.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use corering_engine::raft::{Member, RaftGroup as _, ReplicaId};
@@ -52,9 +52,9 @@ impl Groups {
         self.links.lock().table.broken(self.now_ns())
     }
 
-    /// Whether a leader on this node would look for a better connected successor.
-    pub fn is_at_broken_link(&self, node: NodeId) -> bool {
-        self.broken_links().iter().any(|link| node == link.0 || node == link.1)
+    /// The ends of the broken links. A leader there would soon hand over to a better connected node.
+    pub fn nodes_to_avoid(&self) -> BTreeSet<NodeId> {
+        self.broken_links().into_iter().flat_map(<[NodeId; 2]>::from).collect()
     }
 
     /// The links that have just failed, or whose node has just returned. No promise may rely on them.

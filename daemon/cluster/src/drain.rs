@@ -224,7 +224,7 @@ pub(super) fn step_down_if_drained(node: &Arc<Node>) {
         && node.client().is_some()
         && let Some(successor) = leadership_transfer::ready_successor(node, &status)
         && !is_drained(successor)
-        && !node.groups.is_at_broken_link(successor.node)
+        && !node.groups.nodes_to_avoid().contains(&successor.node)
         && let Err(reason) = leadership_transfer::start(node, successor.id)
     {
         tracing::warn!("this node is drained but remains the leader: {reason}");

@@ -38,8 +38,8 @@ pub(super) fn has_applied_log(node: &Node, status: &RaftStatus, member: &Member)
 
 /// The best candidate for leadership. A drained node is chosen only if there is no other.
 pub fn best_successor<'a>(node: &Node, status: &'a RaftStatus) -> Option<&'a Member> {
-    let fitness =
-        |member: &Member| (has_applied_log(node, status, member), !node.groups.is_at_broken_link(member.node));
+    let (lagging, avoided) = (node.root.monitor.lagging(status), node.groups.nodes_to_avoid());
+    let fitness = |member: &Member| (!lagging.contains(&member.id), !avoided.contains(&member.node));
     best_of(candidates(node, status), status, fitness)
 }
 
@@ -114,8 +114,8 @@ fn eligible_successor<'a>(node: &Node, status: &'a RaftStatus, name: &str) -> Re
     if node.groups.nodes_with_faulty_disks().contains(&successor.node) {
         return Err(format!("node {} cannot become the leader: its disk is faulty", successor.node));
     }
-    let is_at_broken_link = |number| node.groups.is_at_broken_link(number);
-    if is_at_broken_link(successor.node) && !node.groups.own_node().is_some_and(is_at_broken_link) {
+    let avoided = node.groups.nodes_to_avoid();
+    if avoided.contains(&successor.node) && !node.groups.own_node().is_some_and(|own| avoided.contains(&own)) {
         return Err(format!("node {} cannot become the leader: one of its links is broken", successor.node));
     }
     if candidates(node, status).all(|other| other.id != successor.id) {
