@@ -24,7 +24,7 @@ use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host};
 
 use crate::backup::{is_backup, is_cluster_backup, list, lock, read_backup_root, read_groups};
-use crate::check::{enclosing_node, refuse_part_of_node};
+use crate::check::{enclosing_node, part_of_node};
 use crate::shard::recover::sync_dir;
 
 /// Returns a host that reads and writes the existing database or backup in `host`'s directory.
@@ -64,7 +64,7 @@ pub fn database_id(dir: &Path, key: Option<&EncryptionKey>) -> Result<Option<u64
 #[doc(hidden)]
 pub fn check_keyring(dir: &Path, key: Option<&EncryptionKey>) -> Result<()> {
     if enclosing_node(dir).is_some_and(|node| has_keyring(&node).unwrap_or(false)) {
-        return refuse_part_of_node(dir);
+        return Err(part_of_node(dir));
     }
     let fits_nothing = || -> Result<bool> {
         let fs = unlock(Arc::new(Machine::new(dir, false)?), key)?.fs();

@@ -24,8 +24,11 @@ pub(crate) fn enclosing_node(dir: &Path) -> Option<Arc<dyn Fs>> {
 /// Fails if `dir` is a node's replica of a data group.
 #[doc(hidden)]
 pub fn refuse_part_of_node(dir: &Path) -> Result<()> {
-    let what = "is a part of a node: give the node's directory, two levels up";
-    enclosing_node(dir).map_or(Ok(()), |_| Err(Error::invalid(format!("{} {what}", dir.display()))))
+    enclosing_node(dir).map_or(Ok(()), |_| Err(part_of_node(dir)))
+}
+
+pub(crate) fn part_of_node(dir: &Path) -> Error {
+    Error::invalid(format!("{} is a part of a node: give the node's directory, two levels up", dir.display()))
 }
 
 pub fn check_backup(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) {

@@ -21,8 +21,8 @@ use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub(crate) use groups::enclosing_node;
 pub use groups::refuse_part_of_node;
+pub(crate) use groups::{enclosing_node, part_of_node};
 pub use report::{CheckProgress, CheckReport, Damage, Note, ShardCheck};
 pub use stat::{OfflineShard, OfflineStat, stat, stat_on, stat_with_key};
 
