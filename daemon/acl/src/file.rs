@@ -72,8 +72,16 @@ impl Users {
         self.read(&file.text, &file.name).map_err(|error| error.to_string())
     }
 
-    /// Writes the users to a file atomically. Only the owner can read the file.
+    /// Writes the users to a file atomically. Only the owner can read the file. A symbolic link is
+    /// followed, unless its target cannot be replaced, like a mounted secret.
     pub fn write_file(&self, path: &Path) -> std::io::Result<()> {
+        if path.is_symlink() && path.canonicalize().and_then(|target| self.replace_file(&target)).is_ok() {
+            return Ok(());
+        }
+        self.replace_file(path)
+    }
+
+    fn replace_file(&self, path: &Path) -> std::io::Result<()> {
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let mut file = tempfile::NamedTempFile::new_in(dir)?;
         file.write_all(&self.to_text())?;

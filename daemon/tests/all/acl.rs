@@ -367,6 +367,19 @@ fn a_save_is_not_overwritten_by_an_earlier_one() {
 }
 
 #[test]
+fn a_save_follows_a_symbolic_link() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, link) = (dir.path().join("users.acl"), dir.path().join("link"));
+    std::fs::write(&file, "user alice on >secret\n").unwrap();
+    std::os::unix::fs::symlink("users.acl", &link).unwrap();
+    let server = Server::standalone(&["--aclfile", link.to_str().unwrap()]);
+    let mut client = server.client();
+    assert_eq!(client.integer("ACL DELUSER alice"), 1);
+    client.ok("ACL SAVE");
+    assert!(link.is_symlink() && !std::fs::read_to_string(&file).unwrap().contains("alice"));
+}
+
+#[test]
 fn an_acl_file_is_loaded_saved_and_rejected_as_a_whole() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("users.acl");
