@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Lsn, ShardId};
-use corering_base::layout::{ShardPaths, table_name};
+use corering_base::layout::{SUPERBLOCK_FILE, ShardPaths, table_name};
 use corering_base::options::Compression;
 use corering_format::backup::{BackupRoot, BackupShard, BackupTable};
 use corering_format::manifest::{ForeignWriter, KeyBound, Manifest, TableMeta};
@@ -106,6 +106,11 @@ pub(super) async fn write_backup(
         let rewrite =
             Rewrite { shard: shard.shard, ring_version: writer.ring_version, bottom: shard.tables.is_empty() };
         written.push(writer.write(Content::Keys(sources), rewrite).await?.0);
+    }
+    let manifests = shards.iter().map(|shard| ShardPaths::of(shard.shard).manifest);
+    for path in manifests.chain([SUPERBLOCK_FILE.into()]).filter(|path| matches!(source.exists(path), Ok(false))) {
+        let path = source.root().join(path);
+        tracing::error!("{} is missing, so the next start will fail: restore this backup then", path.display());
     }
     for table in shards.iter().flat_map(|shard| shard.tables.tables()) {
         // All at once, also those that the destination has: the database could not open again without them.

@@ -48,6 +48,20 @@ fn damage_that_only_a_backup_has_found_is_reported() {
 }
 
 #[test]
+fn a_backup_reports_a_lost_manifest_or_superblock_and_has_the_keys() {
+    for lost in ["data/shard-0000/manifest", "data/superblock"] {
+        let home = TestDir::new();
+        let server = home.serve("data", &["--save-to", text(&home.path("image"))]);
+        server.client().ok("SET key value");
+        std::fs::remove_file(home.path(lost)).unwrap();
+        server.client().ok("SAVE");
+        until("it logs the loss", || server.log_text().contains(&format!("{lost} is missing, so the next start")));
+        expect_success(&home.run("restore", &["image", "restored"], &[]));
+        assert_eq!(home.serve("restored", &[]).client().text("GET key"), "value");
+    }
+}
+
+#[test]
 fn a_table_that_no_longer_opens_is_replaced_if_the_server_can_still_read_it() {
     for fault in ["footer", "filter", "removed", "removed after a backup", "directory removed", "truncated"] {
         let home = TestDir::new();
