@@ -6,7 +6,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use corering_engine::layout::SUPERBLOCK_FILE;
+use corering_engine::layout::{BACKUP_ROOT_FILE, SUPERBLOCK_FILE};
 use corering_exec::exit::Failure;
 
 /// Fails if `dir` is missing or is a file. `what` names it in the message.
@@ -24,20 +24,20 @@ pub fn is_backup_of_groups(dir: &Path) -> bool {
 }
 
 pub fn is_backup(dir: &Path) -> bool {
-    (is_backup_of_groups(dir)
-        || dir.join(corering_engine::layout::BACKUP_ROOT_FILE).is_file() && dir.join("tables").is_dir())
-        && !dir.join(SUPERBLOCK_FILE).exists()
+    let has_begun = dir.join(BACKUP_ROOT_FILE).is_file() || dir.join("unfinished").is_dir();
+    (is_backup_of_groups(dir) || has_begun && dir.join("tables").is_dir()) && !dir.join(SUPERBLOCK_FILE).exists()
 }
 
 /// Fails if `dir`, which should be a database, is a backup.
 pub fn refuse_backup(dir: &Path) -> Result<(), Failure> {
-    if is_backup(dir) {
-        return Err(Failure::usage(format!(
-            "{} is a backup, not a database; use `corering restore` to restore it into another directory",
-            dir.display()
-        )));
-    }
-    Ok(())
+    let problem = if !is_backup(dir) {
+        return Ok(());
+    } else if is_backup_of_groups(dir) || dir.join(BACKUP_ROOT_FILE).is_file() {
+        "is a backup, not a database; use `corering restore` to restore it into another directory"
+    } else {
+        "is an unfinished backup, not a database; repeat the backup, or choose another directory"
+    };
+    Err(Failure::usage(format!("{} {problem}", dir.display())))
 }
 
 /// Fails if `new` lies inside a backup: later backups refuse a destination that has other files.

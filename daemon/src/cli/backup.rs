@@ -9,8 +9,9 @@ use corering_cluster::node_dir::NodeDir;
 use corering_connect::backup_arrival::Arrival;
 use corering_engine::backup::{Backup, GroupImages};
 use corering_engine::encryption::unlock_dir;
-use corering_engine::layout::SUPERBLOCK_FILE;
+use corering_engine::layout::{SALVAGING_FILE, SUPERBLOCK_FILE};
 use corering_engine::options::Unfinished;
+use corering_engine::runtime::host::InUse;
 use corering_engine::{BackupOptions, CommitTs, EncryptionKey, Engine, Error, Options, RestoreOptions, backup};
 use corering_exec::config::Settings;
 use corering_exec::exit;
@@ -245,6 +246,9 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
     directories::require("the backup directory", &backup_dir)?;
     log.map_or(Ok(()), |log| directories::require("the --log directory", log))?;
     directories::refuse_inside_backup(&dir)?;
+    if dir.join(SALVAGING_FILE).exists() && InUse::is_marked(&dir) {
+        return Err(Error::Locked { path: dir, holder_pid: None }.into());
+    }
     let options = RestoreOptions { until_ms: until };
     let key = encryption::key(matches)?;
     let with_hint = |error: Error| {

@@ -105,6 +105,9 @@ fn run_convert(matches: &ArgMatches) -> Result<(), Failure> {
     directories::refuse_backup(&dir)?;
     directories::refuse_inside_backup(&new)?;
     convert(&dir, &new, ConversionKeys { from: from.as_ref(), to: to.as_ref() }, &mut |_| ())?;
+    if dir.canonicalize().is_ok_and(|dir| new.canonicalize().is_ok_and(|new| new.starts_with(dir))) {
+        exit::warn(&format!("deleting {} also deletes the copy: move the copy out of it first", dir.display()));
+    }
     let state = if to.is_some() { "encrypted" } else { "unencrypted" };
     exit::print(format_args!("{}: an {state} copy of {}, which was not removed\n", new.display(), dir.display()))
 }

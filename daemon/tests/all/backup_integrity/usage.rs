@@ -43,6 +43,8 @@ fn a_wrong_directory_is_a_usage_error() {
     std::fs::remove_file(home.path("image/image")).unwrap();
     let refusal = corering_engine::Engine::open(home.path("image"), Default::default()).err().unwrap().to_string();
     assert!(refusal.contains("is an unfinished backup"), "{refusal}");
+    let (status, refusal) = expect_failure(&corering(&["serve", "--check", "--dir", text(&home.path("image"))]));
+    assert!(status == 1 && refusal.contains("is an unfinished backup"), "{refusal}");
     // Corruption has its own exit status.
     std::fs::remove_file(home.path("data/superblock")).unwrap();
     assert_eq!(expect_failure(&home.run("backup", &["data", "new"], &[])).0, 2);
@@ -72,4 +74,26 @@ fn a_backup_inside_its_database_harms_neither() {
     expect_success(&home.run("check", &["data"], &[]));
     expect_success(&home.run("restore", &["data/sub", "new"], &[]));
     assert_eq!(home.serve("new", &[]).client().text("GET a"), "1");
+}
+
+#[test]
+fn a_restore_into_a_running_salvage_finds_the_directory_in_use() {
+    let home = home_with_backup();
+    std::fs::create_dir(home.path("new")).unwrap();
+    std::fs::write(home.path("new").join(corering_engine::layout::SALVAGING_FILE), "").unwrap();
+    let _running = corering_engine::runtime::host::InUse::mark(&home.path("new")).unwrap();
+    assert_eq!(expect_failure(&home.run("restore", &["image", "new"], &[])).0, 5);
+}
+
+#[test]
+fn a_conversion_into_the_original_draws_a_warning() {
+    let (home, warning) = (home_with_backup(), "also deletes the copy");
+    let key = home.path("key");
+    std::fs::write(&key, "ab".repeat(32)).unwrap();
+    for (new, warns) in [("beside", false), ("data/inside", true)] {
+        let (dir, new) = (home.path("data"), home.path(new));
+        let output = corering(&["encryption", "convert", text(&dir), text(&new), "--new-key-file", text(&key)]);
+        expect_success(&output);
+        assert_eq!(String::from_utf8_lossy(&output.stderr).contains(warning), warns, "{output:?}");
+    }
 }
