@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use corering_groups::{DecisionRecord, join_all};
+use corering_groups::{CallError, DecisionRecord, join_all};
 
 use super::{Span, Step, decode, is_unavailable};
 use crate::Result;
 use crate::engine::Committed;
-use crate::engine::prepared::check_name;
+use crate::engine::prepared::{check_name, is_intent_conflict};
 use crate::engine::receipts::RequestId;
 use crate::engine::runtime::LocalFuture;
 use crate::engine::services::Call;
@@ -75,9 +75,14 @@ impl Span {
         }
         let (results, tx) = (self.home.tx.update_results(), &mut self.home.tx);
         let version = match name {
-            Some(name) => self.group.leader.prepare_outside(async { tx.prepare_for(name, receipt).await }).await?,
-            None => tx.commit_for(receipt).await?,
+            Some(name) => self.group.leader.prepare_outside(async { tx.prepare_for(name, receipt).await }).await,
+            None => tx.commit_for(receipt).await,
         };
+        // The decision is refused once a participant has given the transaction up. A new attempt mends that.
+        if name.is_none() && version.as_ref().is_err_and(is_intent_conflict) {
+            return Err(CallError::Conflict.into());
+        }
+        let version = version?;
         Ok(Committed { version, results: results.get().to_vec() })
     }
 
