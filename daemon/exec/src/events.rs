@@ -147,11 +147,11 @@ impl ExpiryTracker {
         self.0.lock().deadlines.dropped_from_ms.take_if(|from_ms| *from_ms <= now_ms).is_some()
     }
 
-    /// Stops tracking the keys of one database, or of all.
+    /// Stops tracking the keys of one database, or of all. The next scan finds those that were created meanwhile.
     pub fn clear(&self, keyspace: Option<Keyspace>) {
         let mut tracked = self.0.lock();
         tracked.deadlines.clear(keyspace);
-        tracked.is_scanned &= keyspace.is_some();
+        tracked.is_scanned = false;
     }
 
     /// Whether the stored keys must be scanned now. If so, marks them as scanned.
@@ -306,8 +306,10 @@ mod tests {
         assert_eq!(expiries.take_due(19), None);
         assert_eq!(expiries.take_due(20), Some((zero, b"a".to_vec())));
         expiries.set(zero, b"d", Expiry::at_ms(1));
+        assert!(expiries.begin_scan());
         expiries.clear(Some(zero));
         assert_eq!(expiries.take_due(u64::MAX), None);
+        assert!(expiries.begin_scan(), "keys may have been created during the flush");
     }
 
     #[test]
