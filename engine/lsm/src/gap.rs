@@ -347,9 +347,11 @@ impl Table {
 
     /// The error for a read of a key in this gap table.
     pub(super) fn gap_error(&self) -> Error {
-        Error::corrupt(self.path(), 0, "the key's block was damaged earlier; rewrite or delete the key")
+        Error::corrupt(self.path(), 0, format!("the key's block was damaged earlier; {LOST_KEY_ADVICE}"))
     }
 }
+
+pub(crate) const LOST_KEY_ADVICE: &str = "rewrite or delete the key, unless a cluster has an intact replica";
 
 #[cfg(test)]
 #[path = "gap_tests.rs"]

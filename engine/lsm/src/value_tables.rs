@@ -136,7 +136,8 @@ impl ValueTables {
             }
         }
         let dir = self.tables().next().and_then(|table| table.path().parent()).unwrap_or(Path::new("tables"));
-        Err(Error::corrupt(dir, 0, "the key's value was lost with a damaged block; rewrite or delete the key"))
+        let advice = crate::gap::LOST_KEY_ADVICE;
+        Err(Error::corrupt(dir, 0, format!("the key's value was lost with a damaged block; {advice}")))
     }
 
     /// Replaces a reference with its value, which stays in memory while these tables and the scratch space live.
