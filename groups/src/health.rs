@@ -65,6 +65,11 @@ impl Groups {
         damaged.map(|replica| replica.group).collect()
     }
 
+    /// Whether the flushes of a group that this node leads keep failing.
+    pub fn cannot_flush(&self) -> bool {
+        self.data_replicas().iter().chain([&self.root]).any(|it| it.monitor.cannot_flush())
+    }
+
     /// The nodes whose voters are still applying their logs, in the groups that this node leads.
     pub fn lagging_voters(&self) -> Vec<NodeId> {
         let mut nodes = Vec::new();

@@ -34,6 +34,8 @@ pub struct RootHealth {
     pub damaged: Vec<Member>,
     /// Between voters that respond. Each has this node first, or else its lower one.
     pub broken_links: Vec<Link>,
+    /// Likewise, with a learner at one end. They cost no voter.
+    pub broken_learner_links: Vec<Link>,
     /// An unconfirmed link, if links cost a voter.
     pub unconfirmed_link: Option<Link>,
     /// The nodes that may respond, but do not count.
@@ -95,12 +97,15 @@ impl RootHealth {
 
     fn discount_links(&mut self, status: &RaftStatus, links: [Vec<Link>; 2]) {
         let own = status.members.iter().find(|member| member.id == status.id).map(|member| member.node);
-        let responds =
-            |node| status.members.iter().any(|it| it.node == node && it.is_voter && !self.silent.contains(&it.id));
+        let replicas = |node| status.members.iter().filter(move |it| it.node == node);
+        let responds = |node| replicas(node).any(|it| !self.silent.contains(&it.id));
+        let votes = |node| replicas(node).any(|it| it.is_voter && !self.silent.contains(&it.id));
         let order = |node: NodeId| (own != Some(node), node);
         let sort = |(one, other)| if order(one) < order(other) { (one, other) } else { (other, one) };
         let matters = |&(one, other): &Link| one != other && responds(one) && responds(other);
-        let [unconfirmed, broken] = links.map(|links| BTreeSet::from_iter(links.into_iter().filter(matters).map(sort)));
+        let [(unconfirmed, _), (broken, of_learners)]: [(BTreeSet<Link>, BTreeSet<Link>); 2] = links
+            .map(|links| links.into_iter().filter(matters).map(sort).partition(|link| votes(link.0) && votes(link.1)));
+        self.broken_learner_links = Vec::from_iter(of_learners);
         for (one, other) in broken.iter().chain(&unconfirmed) {
             // A quorum has at most one of its ends.
             if !self.discounted.contains(one) && !self.discounted.contains(other) {

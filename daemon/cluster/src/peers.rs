@@ -71,6 +71,8 @@ pub struct PeerState {
     /// Its settings. Older releases report none.
     pub replicas: Option<u64>,
     pub failover_ms: Option<u64>,
+    pub has_save_to: Option<bool>,
+    pub cannot_flush: bool,
     /// It runs a release that does not report which nodes it reaches.
     pub omits_links: bool,
     /// The cause, if its disk is faulty.

@@ -8,7 +8,9 @@ use corering_engine::runtime::peers::NodeId;
 use corering_groups::{Findings, RootHealth, UNRESPONSIVE_AFTER, Unready};
 
 use crate::groups::status::{add_groups, describe_drains};
-use crate::health::{damaged_replicas, lagging_voters, nodes_shutting_down, unequal_peer_settings, unreported_faults};
+use crate::health::{
+    damaged_replicas, lagging_voters, nodes_shutting_down, unequal_peer_settings, unfit_leaders, unreported_faults,
+};
 use crate::members::{describe_quorum, full_voters, leader, match_index, redis_node_id};
 use crate::monitor::{self, ProblemKind};
 use crate::node::Node;
@@ -42,6 +44,9 @@ pub(crate) fn build(node: &Node, transfers: Vec<TransferReport>) -> ClusterRepor
         && !std::mem::replace(&mut report.are_writes_stopped, true)
     {
         report.advice = format!("the leader reports that writes have stopped; {}", report.advice);
+    }
+    if report.are_writes_stopped {
+        report.spare_voters = 0;
     }
     report.advice = describe_drains(node) + &node.missing_shares().unwrap_or(report.advice);
     if node.is_removed() {
@@ -146,9 +151,11 @@ fn warnings(node: &Node, health: &RootHealth, findings: &Findings) -> Vec<String
     for number in lagging.iter().filter(|number| !has_other_trouble(number)) {
         all.push(format!("node {number} is still applying its log: clients would wait if it had to take over"));
     }
-    all.extend(unequal_peer_settings(node));
+    all.extend(unequal_peer_settings(node).chain(unfit_leaders(node)));
     // With several groups, the broken links of all nodes are listed with those.
-    for (one, other) in health.broken_links.iter().filter(|_| !node.groups.is_grown()) {
+    for (one, other) in
+        health.broken_links.iter().chain(&health.broken_learner_links).filter(|_| !node.groups.is_grown())
+    {
         all.push(format!("the link of nodes {one} and {other} is broken, although both are running"));
     }
     all.extend(health.superseded.iter().map(|old| format!("node {} is being rebuilt, and cannot vote yet", old.node)));
@@ -195,7 +202,8 @@ fn advice(status: &RaftStatus, transfers: usize, health: &RootHealth) -> String 
         }
         Some(_) => {}
     }
-    let (unresponsive, spare) = (health.failed_voters, health.spare_voters);
+    let (failed, spare) = (health.failed_voters, health.spare_voters);
+    let state = if health.silent.is_empty() { "not ready" } else { "unresponsive" };
     let cause = match health.unconfirmed_link {
         _ if health.damaged.iter().any(|member| member.is_voter) => Some("not all voters are intact".to_owned()),
         _ if !health.broken_links.is_empty() => Some("a link between voters is broken".to_owned()),
@@ -212,12 +220,10 @@ fn advice(status: &RaftStatus, transfers: usize, health: &RootHealth) -> String 
         (1, 1) => "one node: invite two more to tolerate the failure of any node".to_owned(),
         (1, _) => "one voter: writes stop if it fails; with three voters, any one can fail".to_owned(),
         (2, _) => "two voters: writes stop if either fails; with three voters, any one can fail".to_owned(),
-        (voters, _) if unresponsive > 0 => match spare {
-            0 if unresponsive == 1 => "a voter is unresponsive: writes stop if another one fails".to_owned(),
-            0 => format!("{unresponsive} of {voters} voters are unresponsive: writes stop if another one fails"),
-            more => {
-                format!("{unresponsive} of {voters} voters unresponsive; {more} more can fail without loss of quorum")
-            }
+        (voters, _) if failed > 0 => match spare {
+            0 if failed == 1 => format!("a voter is {state}: writes stop if another one fails"),
+            0 => format!("{failed} of {voters} voters are {state}: writes stop if another one fails"),
+            more => format!("{failed} of {voters} voters {state}; {more} more can fail without loss of quorum"),
         },
         (voters, _) => format!("{spare} of {voters} voters can fail without loss of quorum"),
     }
@@ -230,6 +236,7 @@ mod tests {
 
     const THREE: [(u64, bool, u64); 3] = [(1, true, 0), (2, true, 9), (3, true, 9)];
     const NO_SPARE: &str = "a voter is unresponsive: writes stop if another one fails";
+    const NOT_READY: &str = "a voter is not ready: writes stop if another one fails";
 
     fn assess(status: &RaftStatus, third: Option<Unready>, findings: &Findings) -> RootHealth {
         let unready = Vec::from_iter(third.map(|why| (ReplicaId(3), why)));
@@ -242,10 +249,10 @@ mod tests {
         for (unready, findings, role, responds, expected) in [
             (None, none(), "votes", true, "1 of 3 voters can fail without loss of quorum"),
             (Some(Unready::Silent), none(), "votes", false, NO_SPARE),
-            (Some(Unready::Behind), none(), "votes", true, NO_SPARE),
+            (Some(Unready::Behind), none(), "votes", true, NOT_READY),
             (Some(Unready::Damaged), none(), "votes", true, "not all voters are intact; 0 of them can fail"),
-            (None, Findings { faulty_disks: third(), ..none() }, "votes", true, NO_SPARE),
-            (None, Findings { shutting_down: third(), ..none() }, "votes", true, NO_SPARE),
+            (None, Findings { faulty_disks: third(), ..none() }, "votes", true, NOT_READY),
+            (None, Findings { shutting_down: third(), ..none() }, "votes", true, NOT_READY),
             (None, Findings { unreachable: third(), ..none() }, "votes", false, NO_SPARE),
             (None, Findings { rebuilding: third(), ..none() }, "follows", false, NO_SPARE),
         ] {
@@ -254,6 +261,17 @@ mod tests {
             let nodes = describe_nodes(&status, &health);
             let listed = Vec::from_iter(nodes.iter().map(|node| (node.role.as_str(), node.lag_entries)));
             assert_eq!(listed, [("leads", Some(0)), ("votes", Some(4991)), (role, responds.then_some(4991))]);
+        }
+    }
+
+    #[test]
+    fn the_broken_link_of_a_learner_is_named_and_costs_no_voter() {
+        let status = status(&[(1, true, 0), (2, true, 9), (3, true, 9), (4, false, 9)]);
+        let link = (NodeId(2), NodeId(4));
+        for (unreachable, named) in [(vec![], vec![link]), (vec![NodeId(4)], vec![])] {
+            let findings = Findings { unreachable, ..Findings::default() };
+            let health = RootHealth::assess(&status, Vec::new(), Vec::new(), [Vec::new(), vec![link]], &findings);
+            assert_eq!((health.broken_learner_links, health.broken_links, health.spare_voters), (named, vec![], 1));
         }
     }
 

@@ -16,7 +16,7 @@ use crate::group_operations::{await_status, metric, status};
 fn on_small_disks(test: &str, shape: &DiskSpec) -> Option<(Vec<SmallDisk>, Cluster)> {
     let disks = (0..NODES).map(|_| SmallDisk::create(test, shape));
     let disks = disks.collect::<Option<Vec<_>>>()?;
-    let cluster = Cluster::bootstrap_after(&[], |cluster| {
+    let cluster = Cluster::bootstrap_after(&["--metrics", "127.0.0.1:0"], |cluster| {
         cluster.stop(0);
         std::fs::remove_dir_all(cluster.dir(0)).unwrap();
         for (node, disk) in disks.iter().enumerate() {
@@ -124,6 +124,18 @@ fn a_leader_that_cannot_write_tables_hands_over_and_stops() {
 }
 
 #[test]
+fn the_status_names_a_leader_that_cannot_write_tables_and_has_no_successor() {
+    let cluster = crate::group_operations::first_node(&["--memtable-bytes", "1mb"], &[], |_| ());
+    let tables = cluster.dir(0).join("shard-0000/tables");
+    std::fs::rename(&tables, tables.with_extension("moved")).unwrap();
+    std::fs::write(&tables, "no directory").unwrap();
+    let mut client = Client::connect(cluster.port(0));
+    client.ok("SET key value");
+    client.cmd("BGSAVE");
+    await_status(&cluster, "node 0 cannot write its tables");
+}
+
+#[test]
 fn the_status_fails_while_full_disks_refuse_writes() {
     let shape = DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
     let Some((disks, cluster)) = on_small_disks("the_status_fails_while_full_disks_refuse_writes", &shape) else {
@@ -137,6 +149,7 @@ fn the_status_fails_while_full_disks_refuse_writes() {
     }
     await_status(&cluster, "writes other than deletes are refused: the disk of node");
     assert_eq!(corering(&["cluster", "--port", &cluster.port(0).to_string()]).status.code(), Some(1));
+    until("no voter is spare", || metric(&cluster, "cluster_spare_voters") == 0.0);
 
     fillers.iter().for_each(|filler| std::fs::remove_file(filler).unwrap());
     await_status(&cluster, "1 of 3 voters can fail");

@@ -282,3 +282,14 @@ fn a_failover_is_announced_under_the_name_that_a_client_asked_for() {
     let Value::Array(message) = client.reply().unwrap() else { panic!("no message") };
     assert!(matches!(&message[2], Value::Bulk(text) if text.starts_with(b"asked ")), "{message:?}");
 }
+
+#[test]
+fn the_status_works_beside_an_endless_script() {
+    let cluster = crate::group_operations::first_node(&["--busy-reply-threshold", "10"], &[], |_| ());
+    let (mut endless, mut other) = (Client::connect(cluster.port(0)), Client::connect(cluster.port(0)));
+    endless.send(&["EVAL", "while true do end", "0"]).unwrap();
+    until("the server is busy", || other.cmd("GET key").is_error());
+    let status = cluster.run(&["cluster"]);
+    other.ok("SCRIPT KILL");
+    assert!(status.as_ref().is_ok_and(|status| status.contains("one node")), "{status:?}");
+}

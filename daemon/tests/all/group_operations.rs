@@ -561,6 +561,14 @@ fn the_status_of_one_group_names_a_node_with_another_number_of_replicas() {
 }
 
 #[test]
+fn the_status_names_a_node_without_the_backup_directory_of_the_others() {
+    let (mut cluster, backup) = (first_node(&[], &[], |_| ()), tempfile::tempdir().unwrap());
+    assert!(!status(&cluster).contains("save-to"));
+    join(&mut cluster, 1, &["--save-to", backup.path().to_str().unwrap()]);
+    await_status(&cluster, "node 0 has no `save-to`, unlike node 1");
+}
+
+#[test]
 fn a_change_of_users_or_settings_or_a_kill_succeeds_only_if_every_group_has_it() {
     let mut cluster = first_node(&["--groups-per-node", "1"], &[], |_| ());
     (1..3).for_each(|node| join(&mut cluster, node, &[]));

@@ -69,6 +69,7 @@ struct OwnHealth {
     damaged_table: Option<PathBuf>,
     rebuild: Option<ReplicaId>,
     refuses_writes_for: Option<NodeId>,
+    cannot_flush: bool,
     stopping: Vec<NodeId>,
 }
 
@@ -150,6 +151,15 @@ impl HealthMonitor {
 
     pub(super) fn note_refusal(&self, full: Option<NodeId>) {
         self.own.lock().refuses_writes_for = full;
+    }
+
+    /// At the leader: whether its flushes keep failing, other than for lack of space.
+    pub fn cannot_flush(&self) -> bool {
+        self.own.lock().cannot_flush
+    }
+
+    pub(super) fn note_flushes(&self, are_failing: bool) {
+        self.own.lock().cannot_flush = are_failing;
     }
 
     /// Names the nodes that an operator may stop at any time. No demotion relies on their votes.

@@ -80,6 +80,9 @@ impl Supervisor {
             let is_slow_tick = tick.is_multiple_of(SLOW_TICKS);
             self.free_own_disk(is_slow_tick);
             self.limit_writes(&status);
+            if is_slow_tick {
+                self.monitor.note_flushes(self.context.entries.cannot_flush());
+            }
             // An open forgets the damage of a table, so only the table's removal shows that it has ended.
             if is_slow_tick
                 && !self.context.report_damage()
@@ -93,6 +96,7 @@ impl Supervisor {
         }
         self.monitor.allow_rebuild(None);
         self.monitor.note_refusal(None);
+        self.monitor.note_flushes(false);
     }
 
     fn free_own_disk(&self, is_slow_tick: bool) {
@@ -149,10 +153,7 @@ impl Supervisor {
         };
         let (step, cause) = match repair::next_step(status, &damaged, self.recent).filter(is_safe) {
             // It may stop afterwards, so the others must have a quorum without it.
-            None if is_slow_tick
-                && self.context.entries.cannot_flush()
-                && repair::can_spare_leader(status, self.recent) =>
-            {
+            None if is_slow_tick && self.monitor.cannot_flush() && repair::can_spare_leader(status, self.recent) => {
                 let target = repair::transfer_target(status, &damaged, self.recent);
                 (target.map(RepairStep::TransferLeadership), Cause::FailedFlushes)
             }

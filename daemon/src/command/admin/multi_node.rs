@@ -100,7 +100,7 @@ const CLUSTER: &[Command] = &[
     server_row("slots", 2, "3.0.0", STALE.or(Flags::LOADING), Handler::Async(slots::slots)).tips(NONDETERMINISTIC).summary("Returns each slot range with its primary and live replicas, on a cluster node."),
     server_row("start", -2, "0.1.0", CLUSTER_ADMIN, Handler::Async(cluster::start)).equivalents(&["sync"]).usage("[CONSENSUS RAFT|PAXOS]").summary("Creates a cluster with this database as its first replica. Returns an invitation for other nodes."),
     server_row("invite", 2, "0.1.0", CLUSTER_ADMIN, Handler::Immediate(cluster::invite)).equivalents(&["sync"]).summary("Returns an invitation for another node to join, valid for one hour."),
-    server_row("status", 2, "0.1.0", STALE, Handler::Immediate(cluster::status)).tips(NONDETERMINISTIC).summary("Returns the nodes, with the role of each and its replication lag in log entries."),
+    server_row("status", 2, "0.1.0", STALE.or(Flags::ALLOW_BUSY), Handler::Immediate(cluster::status)).tips(NONDETERMINISTIC).summary("Returns the nodes, with the role of each and its replication lag in log entries."),
     server_row("lead", 3, "0.1.0", CLUSTER_ADMIN, Handler::Async(cluster::lead)).usage("<node>").summary("Transfers leadership to a node, given by its number or address."),
     server_row("remove", 3, "0.1.0", CLUSTER_ADMIN, Handler::Async(cluster::remove)).usage("<node>").summary("Removes a node from the cluster."),
 ];
