@@ -44,9 +44,10 @@ pub fn warn_of_ineffective_certificates(settings: &Settings, protection: Protect
     }
     if settings.tls_ca_cert_file.is_none() {
         tracing::warn!("`tls-auth-clients-user` has no effect without `tls-ca-cert-file`");
-    } else if !protection.limits_anonymous {
+    } else if !protection.requires_password {
+        let rights = if protection.limits_anonymous { "the permissions of `default`" } else { "all permissions" };
         tracing::warn!(
-            "a certificate of an unknown or deleted user has all permissions, as has any client after `AUTH default`: \
+            "a certificate of an unknown or deleted user has {rights}, as has any client after `AUTH default`: \
              set `requirepass`, or turn the user `default` off"
         );
     }

@@ -368,17 +368,21 @@ fn the_status_names_a_node_that_admits_other_tls_clients() {
 #[test]
 fn certificates_that_limit_nobody_draw_a_warning() {
     let (files, [trusted, _]) = (openssl_cert("server"), openssl_cert("ca"));
+    let users = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&users, "user default on nopass ~* &* +@all -flushall\n").unwrap();
     for (more, expected) in [
-        (&[][..], [true, false]),
-        (&["--tls-ca-cert-file", &trusted], [false, true]),
-        (&["--tls-ca-cert-file", &trusted, "--requirepass", "word"], [false, false]),
+        (&[][..], [true, false, false]),
+        (&["--tls-ca-cert-file", &trusted], [false, true, false]),
+        (&["--tls-ca-cert-file", &trusted, "--aclfile", users.path().to_str().unwrap()], [false, false, true]),
+        (&["--tls-ca-cert-file", &trusted, "--requirepass", "word"], [false, false, false]),
     ] {
         let mut server =
             Server::standalone(&[&flags("yes", &files)[..], &["--tls-auth-clients-user", "CN"], more].concat());
         server.signal("TERM");
         server.wait();
         let log = server.log_text();
-        assert_eq!(["has no effect without", "has all permissions"].map(|text| log.contains(text)), expected, "{log}");
+        let warnings = ["has no effect without", "has all permissions", "has the permissions of `default`"];
+        assert_eq!(warnings.map(|text| log.contains(text)), expected, "{log}");
     }
 }
 
