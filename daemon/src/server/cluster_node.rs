@@ -37,8 +37,7 @@ const STEP_DOWN_NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The addresses that this node advertises, from the settings.
 fn advertised_addresses(settings: &Settings) -> Result<AdvertisedAddresses, Failure> {
-    const OFFSET: u16 = 10_000;
-    let cluster_port = settings.cluster_port.or_else(|| settings.port.checked_add(OFFSET));
+    let cluster_port = settings.cluster_port.or_else(|| settings.port.checked_add(super::sockets::CLUSTER_PORT_OFFSET));
     let cluster_port = cluster_port.ok_or_else(|| {
         Failure::usage(format!("port {} plus 10000 is not a valid port: set cluster-port", settings.port))
     })?;

@@ -98,6 +98,9 @@ impl Sockets {
     }
 }
 
+/// The default cluster port is this much above the client port.
+pub const CLUSTER_PORT_OFFSET: u16 = 10_000;
+
 /// The client port. If the kernel has chosen it, sockets that do not listen keep the kernel from
 /// giving it to another process while the server becomes a node or joins a cluster.
 pub struct ReservedPort {
@@ -108,8 +111,23 @@ pub struct ReservedPort {
 impl ReservedPort {
     pub fn new(settings: &Settings) -> Result<ReservedPort, Failure> {
         match settings.port {
-            0 => ReservedPort::bind(settings),
+            0 => ReservedPort::choose(settings),
             port => Ok(ReservedPort { port, sockets: Vec::new() }),
+        }
+    }
+
+    /// Prefers a port that leaves room for the default cluster port.
+    fn choose(settings: &Settings) -> Result<ReservedPort, Failure> {
+        const ATTEMPTS: usize = 32;
+        let is_too_high =
+            |port: u16| settings.cluster_port.is_none() && port.checked_add(CLUSTER_PORT_OFFSET).is_none();
+        let mut rejected = Vec::new();
+        loop {
+            let reserved = ReservedPort::bind(settings)?;
+            if !is_too_high(reserved.port) || rejected.len() == ATTEMPTS {
+                return Ok(reserved);
+            }
+            rejected.push(reserved);
         }
     }
 
@@ -294,6 +312,12 @@ mod tests {
         }
         let again = Sockets::bind(&Settings { port: sockets.port, ..settings }, 1).err().map(|failure| failure.status);
         assert_eq!(again, Some(exit::IN_USE));
+    }
+
+    #[test]
+    fn a_chosen_port_leaves_room_for_the_cluster_port() {
+        let choose = |_| ReservedPort::new(&Settings { port: 0, ..Settings::default() }).unwrap().port;
+        assert!((0..100).map(choose).all(|port| port.checked_add(CLUSTER_PORT_OFFSET).is_some()));
     }
 
     #[test]
