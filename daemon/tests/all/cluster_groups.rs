@@ -295,4 +295,10 @@ fn commands_over_groups_reply_as_a_standalone_server_does() {
         }));
     }
     assert!(differences.is_empty(), "{differences:#?}");
+    // This element names a key that is too long to exist.
+    let [grown, expected] = clients.each_mut().map(|client| {
+        client.call(&["RPUSH", "long", &"x".repeat(70_000), "a"]);
+        client.cmd("SORT long BY weight* GET value*")
+    });
+    assert!(grown == expected && !grown.is_error(), "{}", text(&grown));
 }

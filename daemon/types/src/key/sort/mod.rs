@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use corering_acl as acl;
 use corering_acl::KeyPermission;
-use corering_engine::{Direction, Keyspace, Scratch, Tx};
+use corering_engine::{Direction, KEY_LEN_MAX, Keyspace, Scratch, Tx};
 use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
@@ -51,6 +51,7 @@ pub fn referenced_keys(request: Request<'_>, elements: &[&[u8]]) -> Vec<(Vec<u8>
             keys.extend(elements.iter().map(|element| ([&before[..], element, after].concat(), field.clone())));
         }
     }
+    keys.retain(|(key, _)| key.len() <= KEY_LEN_MAX);
     keys.sort_unstable();
     keys.dedup();
     keys
