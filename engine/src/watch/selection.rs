@@ -34,7 +34,10 @@ impl WatchSelection {
             return Err(Error::invalid("the range to watch is empty: its upper bound must be above its lower bound"));
         }
         let common = lower.iter().zip(upper.unwrap_or_default()).take_while(|(a, b)| a == b).count();
-        let keys = WatchKeys::Prefix(lower[..common].to_vec());
+        // All keys from `a:` to `a;` start with `a:`.
+        let next = lower.get(common).and_then(|byte| byte.checked_add(1));
+        let shares_next = next.is_some_and(|next| upper.is_some_and(|upper| upper[common..] == [next]));
+        let keys = WatchKeys::Prefix(lower[..common + usize::from(shares_next)].to_vec());
         Ok(WatchSelection { keys, lower: lower.to_vec(), upper: upper.map(<[u8]>::to_vec), wants_previous: false })
     }
 
@@ -47,5 +50,25 @@ impl WatchSelection {
 
     pub(crate) fn matches(&self, key: &[u8]) -> bool {
         self.keys.matches(key) && *self.lower <= *key && self.upper.as_ref().is_none_or(|upper| *key < **upper)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_has_the_longest_prefix_of_its_keys() {
+        for (lower, upper, prefix) in [
+            ("a:", Some("a;"), "a:"),
+            ("a:5", Some("a;"), "a:"),
+            ("a:", Some("a;0"), "a"),
+            ("a:", Some("a<"), "a"),
+            ("a", Some("a:"), "a"),
+            ("a:", None, ""),
+        ] {
+            let selection = WatchSelection::range(lower.as_bytes(), upper.map(str::as_bytes)).unwrap();
+            assert_eq!(selection.keys().bytes(), prefix.as_bytes(), "{lower} {upper:?}");
+        }
     }
 }
