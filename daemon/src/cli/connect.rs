@@ -111,7 +111,9 @@ impl Connection {
     pub fn check(reply: Value) -> Result<Value, Failure> {
         match reply {
             Value::Error(text) => {
-                Err(Failure::usage(format!("the server replied: {}", String::from_utf8_lossy(&text))))
+                let advice =
+                    if text.starts_with(b"MOVED ") { "; this is a `slot-port`: give the node's `port`" } else { "" };
+                Err(Failure::usage(format!("the server replied: {}{advice}", String::from_utf8_lossy(&text))))
             }
             value => Ok(value),
         }
@@ -125,6 +127,14 @@ pub fn connection_failed(error: impl Into<corering_remote::Error>) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_redirection_by_slot_blames_the_slot_port() {
+        for (reply, is_blamed) in [("MOVED 1 h:2", true), ("ERR MOVED", false)] {
+            let failure = Connection::check(Value::Error(reply.into())).unwrap_err();
+            assert_eq!(failure.message.contains("`slot-port`"), is_blamed, "{failure}");
+        }
+    }
 
     #[test]
     fn a_url_is_split_into_address_and_password() {
