@@ -11,8 +11,8 @@ use corering_cluster::join;
 use corering_cluster::node_dir::NodeDir;
 use corering_engine::check::has_import_marker;
 use corering_engine::layout::SUPERBLOCK_FILE;
-use corering_engine::{Engine, Error, Options, destroy};
-use corering_exec::config::Settings;
+use corering_engine::{Client, Engine, Error, Keyspace, Options, destroy};
+use corering_exec::config::{DATABASES, Settings};
 use corering_exec::errors::CommandError;
 use corering_exec::eviction::database_caches;
 use corering_exec::exit::{self, Failure};
@@ -26,7 +26,7 @@ use corering_types::key::rdb_export;
 use super::process_state::ProcessState;
 use crate::command::functions::load_stored_libraries;
 use crate::command::transfer::follow::stored_source;
-use crate::command::transfer::loader::{LoadError, Loader, count_keys, has_keys, refuse_prepared};
+use crate::command::transfer::loader::{LoadError, Loader, count_keys, has_keys, has_keys_in, refuse_prepared};
 use crate::connection::shared::Shared;
 use crate::directories;
 use crate::logging::LevelHandle;
@@ -189,6 +189,23 @@ pub fn export(settings: &Settings, out: &mut dyn Write) -> Result<(u64, &'static
     if client.skips_damaged_blocks() && engine.stats().shards.iter().any(|shard| shard.damaged_blocks > 0) {
         exit::warn("the file lacks the keys of damaged or unreadable blocks; `corering check` lists them");
     }
+    // Damage in keyspaces that were not exported is no reason to fail.
+    let omitted = omitted_keyspaces(&client).unwrap_or_default();
+    if !omitted.is_empty() {
+        exit::warn(&format!("the file lacks the keys of these keyspaces: {}", omitted.join(", ")));
+    }
     engine.close()?;
     Ok((keys, format.servers()))
+}
+
+/// The name or number of each keyspace that has keys, and no database in Redis.
+fn omitted_keyspaces(client: &Client) -> Result<Vec<String>, Error> {
+    let (named, mut omitted) = (client.keyspaces()?, Vec::new());
+    for keyspace in client.stored_keyspaces(Keyspace(DATABASES))? {
+        if !Keyspace::OF_DAEMON.contains(&keyspace) && has_keys_in(client, keyspace).unwrap_or(true) {
+            let name = named.iter().find(|(_, number)| *number == keyspace);
+            omitted.push(name.map_or(keyspace.0.to_string(), |(name, _)| format!("\"{}\"", name.escape_ascii())));
+        }
+    }
+    Ok(omitted)
 }

@@ -124,12 +124,19 @@ impl Client {
         if let Some(known) = self.shared.occupied_keyspaces.get() {
             return Ok(Arc::clone(known));
         }
+        let found = self.stored_keyspaces(Keyspace::FIRST_NAMED)?;
+        Ok(Arc::clone(self.shared.occupied_keyspaces.get_or_init(|| Arc::new(found))))
+    }
+
+    /// The keyspaces from `first` on that have any entry, even of a deleted key. Visits every key of the memtables.
+    #[doc(hidden)]
+    pub fn stored_keyspaces(&self, first: Keyspace) -> Result<BTreeSet<Keyspace>> {
         let mut found = BTreeSet::new();
         for shard in &self.shared.shards {
             let (state, _) = shard.view.at(corering_base::ids::CommitTs::MAX);
-            state.collect_keyspaces(Keyspace::FIRST_NAMED..Keyspace::FIRST_INTERNAL, &mut found)?;
+            state.collect_keyspaces(first..Keyspace::FIRST_INTERNAL, &mut found)?;
         }
-        Ok(Arc::clone(self.shared.occupied_keyspaces.get_or_init(|| Arc::new(found))))
+        Ok(found)
     }
 
     /// Returns the keyspace with this name, if there is one.

@@ -59,10 +59,11 @@ pub fn refuse_prepared(client: &Client) -> Result<(), Failure> {
 }
 
 pub fn has_keys(client: &Client) -> Result<bool, Error> {
-    let snapshot = client.snapshot()?;
-    (0..DATABASES).map(Keyspace).try_fold(false, |found, keyspace| {
-        Ok(found || block_on(client.scan_once(&snapshot, ScanRange::all(keyspace)))?.next_key()?.is_some())
-    })
+    (0..DATABASES).map(Keyspace).try_fold(false, |found, keyspace| Ok(found || has_keys_in(client, keyspace)?))
+}
+
+pub fn has_keys_in(client: &Client, keyspace: Keyspace) -> Result<bool, Error> {
+    Ok(block_on(client.scan_once(&client.snapshot()?, ScanRange::all(keyspace)))?.next_key()?.is_some())
 }
 
 pub fn count_keys(client: &Client) -> Result<u64, Error> {

@@ -4,6 +4,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use corering_engine::Keyspace;
 use corering_rdb::file_reader::PART_LEN;
 use corering_resp::Value;
 
@@ -278,6 +279,20 @@ fn an_export_has_no_ephemeral_key() {
         .for_each(|line| assert!(!client.cmd(line).is_error()));
     server.kill();
     home.expect("export out.rdb", 0, &["exported 1 keys", "no ephemeral keys, locks, queues"]);
+}
+
+#[test]
+fn an_export_names_the_keyspaces_whose_keys_it_omits() {
+    let home = Home::new();
+    let engine = corering_engine::Engine::open(home.path("data"), Default::default()).unwrap();
+    let client = engine.client();
+    let [named, emptied] = ["orders", "emptied"].map(|name| client.keyspace(name).wait().unwrap());
+    for keyspace in [Keyspace(15), Keyspace(16), named, emptied] {
+        client.put(keyspace, b"key", b"value", Default::default()).wait().unwrap();
+    }
+    client.delete(emptied, b"key", Default::default()).wait().unwrap();
+    engine.close().unwrap();
+    home.expect("export out.rdb", 0, &["exported 1 keys", "lacks the keys of these keyspaces: 16, \"orders\"\n"]);
 }
 
 #[test]
