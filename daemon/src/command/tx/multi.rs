@@ -28,6 +28,7 @@ use crate::command::spanning;
 use crate::command::spanning::receivers::{Receivers, audience_of};
 use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::command::table::{self, CommandEntry};
+use crate::command::transfer::commands::admit_at_replica;
 use crate::command::{cache_rules, run, script, script_scheduler};
 use crate::connection::multi::MultiQueue;
 use crate::connection::{DISCONNECTED, Session};
@@ -160,7 +161,18 @@ fn has_writes(queue: &MultiQueue) -> bool {
     queued_commands(queue).any(|(entry, _)| entry.command.flags.has(Flags::WRITE))
 }
 
+/// The server may have begun to follow a source since the commands were queued.
+fn refusal_of_replica(session: &Session) -> Option<CommandError> {
+    let queue =
+        session.queue.as_ref().filter(|_| session.shared().replica.is_active() && session.replayed.is_none())?;
+    queued_commands(queue).find_map(|(entry, _)| admit_at_replica(session, entry).err())
+}
+
 fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    if let Some(error) = refusal_of_replica(session) {
+        session.end_multi();
+        return Box::pin(std::future::ready(Err(exec_abort(&error))));
+    }
     // In a cluster, the client's node restricts the users, so that this outlasts a failover.
     if session.attempt.is_running || !restriction::is_needed(session) {
         return Box::pin(run_queue(session));

@@ -241,6 +241,19 @@ fn a_prepared_transaction_prevents_following_and_delays_an_export() {
 }
 
 #[test]
+fn a_transaction_that_was_queued_before_replicaof_has_no_effect() {
+    let (server, source) = (Server::standalone(&[]), TcpListener::bind("127.0.0.1:0").unwrap());
+    let (mut client, mut admin) = (server.client(), server.client());
+    admin.ok("ACL SETUSER worker on >word");
+    client.ok("MULTI");
+    ["SET key value", "ACL DELUSER worker"].iter().for_each(|line| assert_eq!(client.text(line), "QUEUED"));
+    admin.ok(&format!("REPLICAOF 127.0.0.1 {}", source.local_addr().unwrap().port()));
+    assert!(client.text("EXEC").starts_with("EXECABORT Transaction discarded because of: READONLY"));
+    assert!(client.text("EXEC").contains("without MULTI"));
+    server.client().ok("AUTH worker word");
+}
+
+#[test]
 fn a_sentinel_finds_no_address_and_no_priority() {
     let Some(redis) = start_redis(SERVERS[0], &[]) else { return };
     let server = Server::standalone(&[]);
