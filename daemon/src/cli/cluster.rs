@@ -11,8 +11,8 @@ use corering_cluster::node_dir::NodeDir;
 use corering_cluster::operator::Refusal;
 use corering_cluster::status::ADMIN_CLIENT;
 use corering_cluster::{join, operator, transfer};
-use corering_engine::Options;
 use corering_engine::raft::Algorithm;
+use corering_engine::{Error, Options};
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 use corering_resp::Value;
@@ -106,8 +106,8 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             let remove = || call(matches, &["CLUSTER", "REMOVE", node_name(matches)]);
             match remove() {
                 Err(failure) if failure.message.ends_with(HOLDS_REPLICAS) => {
-                    let drained = request_with_retry(matches, &json!({ "do": "drain", "node": node_name(matches) }))?;
-                    exit::print(format_args!("{drained}\n"))?;
+                    // Its reply says that the node may be stopped, which is not yet certain.
+                    request_with_retry(matches, &json!({ "do": "drain", "node": node_name(matches) }))?;
                     remove().map_err(|mut failure| {
                         failure.message += ". It stays drained until `corering cluster resume`";
                         failure
@@ -137,6 +137,10 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             if let Ok(Some(last)) = last {
                 exit::print(format_args!("{last}\n"))?;
             }
+            exit::warn(
+                "the cluster's users and run-time settings no longer apply: check that the configuration lists no user \
+                 or right that was revoked",
+            );
             exit::print(format_args!(
                 "{} is now a standalone database; start it with `corering serve`\n",
                 dir.display()
@@ -196,6 +200,9 @@ pub(super) fn request_with_retry(matches: &ArgMatches, request: &serde_json::Val
                     progress = reason;
                 }
                 std::thread::sleep(RETRY_DELAY);
+            }
+            Err(Refusal::Refused(reason)) if Error::is_damage_text(&reason) => {
+                return Err(Failure::new(exit::DAMAGED, reason));
             }
             Err(Refusal::Wait(reason) | Refusal::Refused(reason)) => return Err(Failure::usage(reason)),
         }

@@ -142,7 +142,7 @@ fn failover_loses_no_acknowledged_write() {
     cluster.stop(leader);
     let dir = cluster.dir(leader);
     let made = corering(&["cluster", "alone", dir.to_str().unwrap()]);
-    assert!(made.status.success(), "{made:?}");
+    assert!(made.status.success() && String::from_utf8_lossy(&made.stderr).contains("users"), "{made:?}");
     let alone = Server::start_in(&dir, &[]);
     assert_eq!(find_lost_writes(&mut alone.client(), &written), []);
 }

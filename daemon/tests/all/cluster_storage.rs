@@ -10,7 +10,7 @@ use corering_resp::Value;
 
 use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, Server, SetOnDrop, corering, flip_bit, until};
-use crate::group_operations::await_status;
+use crate::group_operations::{await_status, tool};
 
 /// Returns `len` incompressible bytes.
 pub fn value(n: usize, len: usize) -> Vec<u8> {
@@ -459,8 +459,7 @@ fn a_leader_with_lost_keys_says_so_and_admits_nodes_once_they_are_deleted() {
     until("the warning ends", || !status(&cluster).contains("damaged"));
 }
 
-#[test]
-fn the_status_names_a_damaged_replica_of_a_data_group() {
+fn one_grown_node() -> Cluster {
     let mut cluster = Cluster::unstarted(&["--compression", "none", "--groups-per-node", "0"]);
     cluster.start(0, &[]);
     Client::connect(cluster.port(0)).ok("SET key MARKED");
@@ -468,6 +467,27 @@ fn the_status_names_a_damaged_replica_of_a_data_group() {
     for order in ["grow", "balance"] {
         cluster.run(&["cluster", order]).unwrap();
     }
+    cluster
+}
+
+#[test]
+fn a_failed_backup_of_groups_has_the_exit_status_of_its_cause() {
+    let (cluster, home) = (one_grown_node(), tempfile::tempdir().unwrap());
+    let (dir, foreign, new) = (cluster.dir(0), home.path().join("foreign"), home.path().join("new"));
+    std::fs::create_dir_all(foreign.join("other")).unwrap();
+    let port = cluster.port(0).to_string();
+    for (status, dest, cause) in [(1, &foreign, "not part of a backup"), (2, &new, "is damaged")] {
+        if status == 2 {
+            damage_marked_blocks(&dir.join("groups"));
+        }
+        assert!(tool(status, &["backup"], &[&dir, dest]).contains(cause));
+        assert!(tool(status, &["cluster", "backup", "--port", &port], &[dest]).contains(cause));
+    }
+}
+
+#[test]
+fn the_status_names_a_damaged_replica_of_a_data_group() {
+    let mut cluster = one_grown_node();
     cluster.stop(0);
     damage_marked_blocks(&cluster.dir(0).join("groups"));
     cluster.start(0, &[]);

@@ -224,6 +224,12 @@ impl Error {
         text.starts_with("no space left for ")
     }
 
+    /// Whether this text, which another node has sent, reports an [`Error::Corrupt`].
+    #[doc(hidden)]
+    pub fn is_damage_text(text: &str) -> bool {
+        text.contains(" is damaged at byte ") || text.contains(" is damaged: ")
+    }
+
     /// Returns whether a write was refused for lack of space, and had no effect.
     #[doc(hidden)]
     pub fn is_refused_for_space(&self) -> bool {
