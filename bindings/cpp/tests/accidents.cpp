@@ -243,6 +243,15 @@ void a_transient_session_that_is_detached(const std::string &path, const corerin
     CHECK(db.sessions().size() == 1 && db.sessions().at(0).id == key.id);
 }
 
+/* Its ttl is shorter than the interval at which a session with the default ttl is renewed. */
+void a_session_that_is_resumed_without_its_ttl(corering::db &db) {
+    corering::session_options brief;
+    brief.ttl = 3s;
+    auto resumed = corering::session::attach(db.raw(), db.new_session(brief).detach());
+    std::this_thread::sleep_for(3500ms);
+    CHECK(resumed.try_keep_alive());
+}
+
 } // namespace
 
 int main(int argc, char **argv) {
@@ -261,6 +270,7 @@ int main(int argc, char **argv) {
     stop_ends_a_loop_over_a_watch(db);
     a_snapshot_that_was_moved(db);
     if (backend_is("directory")) {
+        a_session_that_is_resumed_without_its_ttl(db);
         a_transient_session_that_is_detached(dir + "/transient", small);
     }
     CHECK(refused([&] { corering::db::open(dir + std::string("/cut\0here", 9)); }) == CORERING_ERROR_INVALID_ARGUMENT);
