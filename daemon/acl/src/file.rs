@@ -73,9 +73,13 @@ impl Users {
     }
 
     /// Writes the users to a file atomically. Only the owner can read the file. A symbolic link is
-    /// followed, unless its target cannot be replaced, like a mounted secret.
+    /// followed, unless its target is no regular file or cannot be replaced, like a mounted secret.
     pub fn write_file(&self, path: &Path) -> std::io::Result<()> {
-        if path.is_symlink() && path.canonicalize().and_then(|target| self.replace_file(&target)).is_ok() {
+        let target = path.read_link().map(|next| path.canonicalize().unwrap_or_else(|_| path.with_file_name(next)));
+        if let Ok(target) = target
+            && target.symlink_metadata().ok().is_none_or(|metadata| metadata.is_file())
+            && self.replace_file(&target).is_ok()
+        {
             return Ok(());
         }
         self.replace_file(path)

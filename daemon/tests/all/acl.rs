@@ -377,6 +377,14 @@ fn a_save_follows_a_symbolic_link() {
     assert_eq!(client.integer("ACL DELUSER alice"), 1);
     client.ok("ACL SAVE");
     assert!(link.is_symlink() && !std::fs::read_to_string(&file).unwrap().contains("alice"));
+    std::fs::remove_file(&file).unwrap();
+    client.ok("ACL SAVE");
+    assert!(link.is_symlink() && file.is_file());
+
+    std::fs::remove_file(&file).unwrap();
+    let _socket = std::os::unix::net::UnixListener::bind(&file).unwrap();
+    client.ok("ACL SAVE");
+    assert!(!link.is_symlink() && !file.is_file(), "only a regular file is replaced");
 }
 
 #[test]
