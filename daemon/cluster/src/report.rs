@@ -14,7 +14,7 @@ use crate::health::{
 use crate::members::{describe_quorum, full_voters, leader, match_index, redis_node_id};
 use crate::monitor::{self, ProblemKind};
 use crate::node::Node;
-use crate::node_info::{NodeInfo, is_drained};
+use crate::node_info::{NodeInfo, is_drained, may_vote};
 use crate::status::{ClusterReport, NodeReport, NodeRole, TransferReport};
 
 pub(crate) fn build(node: &Node, transfers: Vec<TransferReport>) -> ClusterReport {
@@ -143,6 +143,12 @@ fn warnings(node: &Node, health: &RootHealth, findings: &Findings) -> Vec<String
         for (what, _) in waiting.iter().filter(|(_, nodes)| nodes.iter().any(|it| *it != drained)) {
             all.push(format!("{what} if its quorum needs the drained node {drained}: restart or `resume` that node"));
         }
+    }
+    for member in members.iter().filter(|member| member.is_voter && !may_vote(member)) {
+        all.push(format!(
+            "node {} has `role learner`, but votes and can lead until a spare takes its vote",
+            member.node
+        ));
     }
     all.extend(findings.shutting_down.iter().map(|number| format!("node {number} is shutting down")));
     // The last report of a stopped node falls behind too.

@@ -41,6 +41,10 @@ fn advertised_addresses(settings: &Settings) -> Result<AdvertisedAddresses, Fail
     let cluster_port = cluster_port.ok_or_else(|| {
         Failure::usage(format!("port {} plus 10000 is not a valid port: set cluster-port", settings.port))
     })?;
+    let has_port = |host: &&str| host.contains("]:") || host.matches(':').count() == 1;
+    if let Some(host) = settings.announce.as_deref().filter(has_port) {
+        return Err(Failure::usage(format!("announce: {host} has a port; give only the host")));
+    }
     let names = settings.bind.iter().map(|name| name.trim_start_matches('-').trim_matches(['[', ']']));
     let mut names: Vec<&str> = names.filter(|name| !matches!(*name, "*" | "::*" | "0.0.0.0" | "::")).collect();
     // Prefer an address that other hosts can reach to a loopback address.

@@ -194,3 +194,15 @@ fn a_node_stops_in_the_middle_of_a_stalled_snapshot() {
     assert!(Command::new("kill").arg(node.0.id().to_string()).status().unwrap().success());
     until("the node has stopped", || node.0.try_wait().unwrap().is_some_and(|status| status.success()));
 }
+
+#[test]
+fn slips_in_the_settings_of_a_voter_are_named() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.stop(2);
+    for address in ["127.0.0.1:7000", "[::1]:7000"] {
+        let (status, log) = cluster.try_start(2, &["--announce", address]).unwrap_err();
+        assert!(status.code() == Some(1) && log.contains("give only the host"), "{log}");
+    }
+    cluster.start(2, &["--role", "learner"]);
+    crate::group_operations::await_status(&cluster, "node 2 has `role learner`, but votes");
+}
