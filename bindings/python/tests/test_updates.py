@@ -230,6 +230,45 @@ def test_each_update_gets_its_own_result_despite_a_signal_handler(db: corering.D
     assert next(at for at in itertools.count() if not run(at)) > 10
 
 
+def test_an_interrupted_flush_gives_its_results_or_stays_in_doubt(db: corering.Database) -> None:
+    def run(at: int) -> bool:
+        events, batch = itertools.count(), db.batch(durability="none")
+        update = batch.incr(b"%d" % at)
+
+        def interrupt(*_: Any) -> None:
+            if next(events) == at:
+                raise KeyboardInterrupt
+
+        with contextlib.suppress(KeyboardInterrupt):
+            sys.setprofile(interrupt)
+            try:
+                batch.flush()
+            finally:
+                sys.setprofile(None)
+        with contextlib.suppress(corering.OutcomeUnknownError, corering.BusyError):
+            batch.flush()
+            assert update.result == int(db[b"%d" % at]) == 1, at
+        return next(events) > at
+
+    assert next(at for at in itertools.count() if not run(at)) > 10
+
+
+def test_a_batch_warns_if_a_block_commits_the_writes_of_another(db: corering.Database) -> None:
+    batch = db.batch()
+    with contextlib.suppress(KeyError), batch:
+        batch.incr(b"n")
+        raise KeyError
+    with pytest.warns(match="writes of another block"), batch:
+        batch.incr(b"n")
+    batch.clear()
+    with batch:
+        batch.incr(b"n")
+        batch.flush()
+    with batch, pytest.warns(match="writes of another block"), batch:
+        pass
+    assert db[b"n"] == b"3"
+
+
 def test_a_refused_update_does_not_shift_the_results(db: corering.Database) -> None:
     for writes in db.batch(), db.transaction():
         with writes:

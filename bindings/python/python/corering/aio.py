@@ -461,8 +461,8 @@ class AsyncDatabase(Completions):
                 raise
             if done.error is not None:
                 raise done.error
-        resolve(updates, done.value)
-        batch.version = done.version
+            resolve(updates, done.value)
+            batch.version = done.version
         return done.version
 
     async def sync(self) -> None:

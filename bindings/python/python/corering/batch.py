@@ -93,6 +93,8 @@ class Batch(Updates):
         self._check = check if keeps is None else keeps._check
         self._batch = Writes(db)
         self._in_block = False
+        #: Whether the batch still has writes of a block that has ended.
+        self._has_earlier_block = False
         #: After a flush, or a commit within a block: a second batch with the writes that were added since.
         self._uncommitted: Optional[Writes] = None
         #: While such a call runs: the one that `_uncommitted` becomes again if the call fails.
@@ -186,6 +188,7 @@ class Batch(Updates):
     def clear(self) -> None:
         """Discards all writes in the batch."""
         self._batch.clear()
+        self._has_earlier_block = False
         self._uncommitted = self._if_failed = self._in_doubt = self._cancelled = None
 
     def commit(self) -> int:
@@ -237,8 +240,9 @@ class Batch(Updates):
         updates = list(writes.updates)
         with self._committing(is_flush):
             version, results = self._submit(writes, options)
-        resolve(updates, results)
-        self.version = version
+            # Before the commit counts as complete, because a signal handler may raise.
+            resolve(updates, results)
+            self.version = version
         return version
 
     def _submit(self, writes: Writes, options: Any) -> tuple[int, Optional[bytes]]:
@@ -276,6 +280,7 @@ class Batch(Updates):
         if is_flush and self._uncommitted is not None:
             # In place if possible: a signal handler's flush may have interrupted a call that adds to it.
             self._batch.clear()
+            self._has_earlier_block = False
             if len(self._uncommitted):
                 self._batch = self._uncommitted
         if is_flush or not self._in_block:
@@ -284,7 +289,7 @@ class Batch(Updates):
 
     def _leave_block(self, *, commits: bool) -> Optional[Writes]:
         """The writes that are still to be committed, or None."""
-        uncommitted, self._in_block = self._uncommitted, False
+        uncommitted, self._in_block, self._has_earlier_block = self._uncommitted, False, True
         if self._in_doubt == "flush":
             if commits:
                 raise _earlier_outcome_unknown()
@@ -293,8 +298,13 @@ class Batch(Updates):
         writes = self._batch if uncommitted is None else uncommitted
         return writes if commits and (len(writes) or (uncommitted is None and self.version is None)) else None
 
-    def __enter__(self) -> Batch:
+    def _enter_block(self) -> None:
+        if self._in_block or (self._has_earlier_block and len(self)):
+            warn("this block also commits the writes of another block, even of a failed one; call db.batch() for each block")
         self._in_block = True
+
+    def __enter__(self) -> Batch:
+        self._enter_block()
         return self
 
     def __exit__(

@@ -81,7 +81,7 @@ class AsyncBatch(Batch):
         self._in_doubt = self._cancelled = None
 
     async def __aenter__(self) -> AsyncBatch:
-        self._in_block = True
+        self._enter_block()
         return self
 
     async def __aexit__(
