@@ -277,3 +277,15 @@ def test_defaults_that_need_each_other_do_not_wait_for_their_leases(caches: Any,
             assert list(pool.map(get, "ab", "ba", timeout=60)) == [1, 1]
         finally:
             caches["default"].set_many({"a": 0, "b": 0})
+
+
+def test_a_default_that_has_stopped_waiting_does_not_outlive_a_delete(caches: Any) -> None:
+    cache = caches["default"]
+
+    def stale() -> str:
+        cache.delete("price")
+        return "old"
+
+    assert cache._cache.lookup(cache._key("price", None), lease=3600).state == "load"
+    assert cache.get_or_set("zone", lambda: cache.get_or_set("price", stale)) == "old"
+    assert cache.get("price") is None

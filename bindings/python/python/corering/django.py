@@ -315,8 +315,8 @@ class CoreringCache(BaseCache):  # type: ignore[misc]
             except LockTimeoutError:
                 if failures or wait is None:
                     raise
+                # Not stored: without the lease, a delete meanwhile would go unnoticed.
                 loaded = load()
-                self.add(key, pickle.loads(loaded), timeout, version)
             # As in Django's own backends, a value that was set meanwhile wins.
             loaded = self._space.get(raw, loaded)
         if failures:
