@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use corering_cluster::status::Cluster;
-use corering_engine::backup::{Backup, BackupReport, ClusterBackupOptions, LostRange, check_destination};
+use corering_engine::backup::{Backup, BackupReport, ClusterBackupOptions, LostRange};
 use corering_engine::check::has_import_marker;
 use corering_engine::layout::CONTROL_FILE;
 use corering_engine::{BackupOptions, Engine, Error};
@@ -135,8 +135,7 @@ fn back_up_groups(cluster: &dyn Cluster, dest: &Path, options: BackupOptions) ->
     let options =
         ClusterBackupOptions { replace_other: options.replace_other, ..shared_backup(dest).map_err(Failure::usage)? };
     let report = cluster.back_up_groups(options).map_err(|reason| {
-        let is_wrong_directory = matches!(check_destination(dest), Err(Error::InvalidArgument { .. }));
-        let otherwise = if is_wrong_directory && dest.is_dir() { exit::USAGE } else { exit::DISK };
+        let otherwise = if Error::is_invalid_text(&reason) { exit::USAGE } else { exit::DISK };
         Failure::new(if Error::is_damage_text(&reason) { exit::DAMAGED } else { otherwise }, reason)
     })?;
     let mut json = report_as_json(&report, &[]);

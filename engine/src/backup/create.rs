@@ -110,7 +110,10 @@ pub(super) async fn write_backup(
     let manifests = shards.iter().map(|shard| ShardPaths::of(shard.shard).manifest);
     for path in manifests.chain([SUPERBLOCK_FILE.into()]).filter(|path| matches!(source.exists(path), Ok(false))) {
         let path = source.root().join(path);
-        tracing::error!("{} is missing, so the next start will fail: restore this backup then", path.display());
+        tracing::error!(
+            "{} is missing, so the next start will fail; `corering salvage` can then copy the keys",
+            path.display()
+        );
     }
     for table in shards.iter().flat_map(|shard| shard.tables.tables()) {
         // All at once, also those that the destination has: the database could not open again without them.
