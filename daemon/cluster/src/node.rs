@@ -286,10 +286,11 @@ impl Node {
         self.client.lock().clone()
     }
 
-    /// Allocates a node id that no other node has.
+    /// Allocates a node id that no other node has, or had when it was removed.
     pub fn next_node_id(&self) -> NodeId {
         let mut last = self.last_node_id.lock();
         let known = self.root_group.status().members.iter().map(|member| member.node).max();
+        let known = known.max(self.peers.removals().highest_number());
         last.0 = known.map_or(last.0, |known| known.0.max(last.0)).saturating_add(1);
         *last
     }

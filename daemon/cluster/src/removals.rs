@@ -17,6 +17,7 @@
 //! them.
 
 use aws_lc_rs::hmac;
+use corering_engine::runtime::peers::NodeId;
 use serde_json::{Value, json};
 
 use super::identity::{Secret, hex, random_bytes, unhex};
@@ -32,6 +33,8 @@ struct Removal {
     time_s: u64,
     key: Fingerprint,
     secret: Secret,
+    /// Older releases do not record it.
+    number: Option<NodeId>,
 }
 
 /// Sorted, oldest first.
@@ -53,21 +56,29 @@ pub fn has_valid_proof(proofs: &Value, secret: &Secret, endpoints: Endpoints<'_>
 }
 
 impl Removals {
-    pub fn add(&mut self, key: Fingerprint) {
+    pub fn add(&mut self, key: Fingerprint, number: NodeId) {
         // The new removal must sort last even if this machine's clock is behind.
         let time_s = self.0.last().map_or(0, |last| last.time_s.saturating_add(1)).max(now_s());
-        self.merge(Removals(vec![Removal { time_s, key, secret: random_bytes() }]));
+        self.merge(Removals(vec![Removal { time_s, key, secret: random_bytes(), number: Some(number) }]));
     }
 
     pub fn merge(&mut self, other: Removals) {
         self.0.extend(other.0);
         self.0.sort();
-        self.0.dedup();
+        self.0.dedup_by(|next, kept| {
+            let is_same = (next.time_s, next.key, next.secret) == (kept.time_s, kept.key, kept.secret);
+            kept.number = if is_same { next.number } else { kept.number };
+            is_same
+        });
         self.0.drain(..self.0.len().saturating_sub(REMOVALS_MAX));
     }
 
     pub fn contains(&self, key: &Fingerprint) -> bool {
         self.0.iter().any(|removal| removal.key == *key)
+    }
+
+    pub fn highest_number(&self) -> Option<NodeId> {
+        self.0.iter().filter_map(|removal| removal.number).max()
     }
 
     /// The secret that signs invitations now. `first` is the one with which the cluster was
@@ -95,7 +106,7 @@ impl Removals {
     }
 
     pub fn to_json(&self) -> Value {
-        let encode = |removal: &Removal| json!({ "time_s": removal.time_s, "key": hex(&removal.key), "secret": hex(&removal.secret) });
+        let encode = |Removal { time_s, key, secret, number }: &Removal| json!({ "time_s": time_s, "key": hex(key), "secret": hex(secret), "number": number.map(|it| it.0) });
         self.0.iter().map(encode).collect()
     }
 
@@ -103,7 +114,8 @@ impl Removals {
     pub fn from_json(value: &Value) -> Removals {
         let decode = |item: &Value| {
             let bytes = |name: &str| unhex(item[name].as_str()?)?.try_into().ok();
-            Some(Removal { time_s: item["time_s"].as_u64()?, key: bytes("key")?, secret: bytes("secret")? })
+            let number = item["number"].as_u64().and_then(|number| number.try_into().ok()).map(NodeId);
+            Some(Removal { time_s: item["time_s"].as_u64()?, key: bytes("key")?, secret: bytes("secret")?, number })
         };
         let mut removals = Removals::default();
         removals.merge(Removals(value.as_array().into_iter().flatten().filter_map(decode).collect()));
@@ -121,7 +133,7 @@ mod tests {
     #[test]
     fn a_replaced_secret_validates_invitations_for_one_more_hour() {
         let mut removals = Removals::default();
-        removals.add([2; 32]);
+        removals.add([2; 32], NodeId(1));
         assert!(removals.accepts_ticket(&ticket(&FIRST), &FIRST));
         removals.0[0].time_s -= VALIDITY.as_secs();
         assert!(!removals.accepts_ticket(&ticket(&FIRST), &FIRST));
@@ -129,9 +141,21 @@ mod tests {
     }
 
     #[test]
+    fn a_number_outlasts_the_list_of_an_older_release() {
+        let mut removals = Removals::default();
+        removals.add([2; 32], NodeId(7));
+        let mut relayed = removals.to_json();
+        relayed[0].as_object_mut().unwrap().remove("number");
+        let mut merged = Removals::from_json(&relayed);
+        merged.merge(Removals::from_json(&removals.to_json()));
+        merged.merge(Removals::from_json(&relayed));
+        assert_eq!((merged.highest_number(), &merged), (Some(NodeId(7)), &removals));
+    }
+
+    #[test]
     fn a_proof_is_accepted_by_nodes_that_know_no_later_secret() {
         let (stale, mut current, endpoints) = (Removals::default(), Removals::default(), [&[3; 32], &[4; 32]]);
-        current.add([2; 32]);
+        current.add([2; 32], NodeId(1));
         assert!(has_valid_proof(&current.proofs(&FIRST, endpoints), stale.latest_secret(&FIRST), endpoints));
         assert!(!has_valid_proof(&stale.proofs(&FIRST, endpoints), current.latest_secret(&FIRST), endpoints));
         assert!(!has_valid_proof(&current.proofs(&FIRST, endpoints), &FIRST, [&[5; 32], &[4; 32]]));
@@ -140,7 +164,7 @@ mod tests {
     #[test]
     fn the_list_is_bounded_and_keeps_the_latest_removals() {
         let mut removals = Removals::default();
-        (0..100).for_each(|key| removals.add([key; 32]));
+        (0..100).for_each(|key| removals.add([key; 32], NodeId(1)));
         assert!(removals.contains(&[99; 32]) && !removals.contains(&[0; 32]));
         assert_eq!(Removals::from_json(&removals.to_json()), removals);
         assert!(removals.to_json().to_string().len() < 16 << 10);

@@ -57,7 +57,7 @@ pub(super) fn remove(node: &Node, name: &str) -> Result<(), String> {
     let status = committed().or_else(|_| committed()).map_err(unrecorded)?;
     // A node that is being rebuilt is listed twice.
     if !members::has_key(&status, &info.key) {
-        let recorded = node.peers.update_identity(|identity| identity.removals.add(info.key));
+        let recorded = node.peers.update_identity(|identity| identity.removals.add(info.key, number));
         recorded.map_err(|failure| unrecorded(failure.message))?;
         health::check_all(node);
     }

@@ -206,3 +206,17 @@ fn slips_in_the_settings_of_a_voter_are_named() {
     cluster.start(2, &["--role", "learner"]);
     crate::group_operations::await_status(&cluster, "node 2 has `role learner`, but votes");
 }
+
+#[test]
+fn a_new_leader_does_not_reuse_the_number_of_a_removed_node() {
+    let mut cluster = first_node(&[], &[], |_| ());
+    join(&mut cluster, 1, &[]);
+    until("it is removed", || cluster.run(&["cluster", "remove", "1"]).is_ok());
+    cluster.nodes[1] = None;
+    cluster.stop(0);
+    cluster.start(0, &[]);
+    until("it leads", || cluster.run(&["cluster", "invite"]).is_ok());
+    join(&mut cluster, 2, &[]);
+    until("the new node is listed", || cluster.roles().len() == 2);
+    assert!(cluster.run(&["cluster", "remove", "1"]).is_err() && cluster.roles().len() == 2);
+}
