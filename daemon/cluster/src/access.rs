@@ -62,6 +62,8 @@ impl Access {
 pub trait ClientService: Send + Sync {
     fn access(&self) -> Access;
     fn refuses_writes(&self) -> bool;
+    /// Whether clients get `BUSY`.
+    fn has_busy_script(&self) -> bool;
 }
 
 /// The current [`Access`]: that of the running service, where clients may change it, or else the

@@ -70,6 +70,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["failover"] = (node.failover.as_millis() as u64).into();
     message["has_save_to"] = node.peers.access.configured.settings.save_to.is_some().into();
     message["cannot_flush"] = node.groups.cannot_flush().into();
+    message["busy_script"] = has_busy_script(node).into();
     message["run"] = node.run.into();
     message["makes_backups"] = node.makes_backups().into();
     message["unreachable"] =
@@ -172,22 +173,35 @@ pub(super) fn unequal_peer_settings(node: &Node) -> impl Iterator<Item = String>
     })
 }
 
+/// The reachable peers for which `of_peer` holds, and this node if `of_own` does.
+fn running_nodes(node: &Node, of_own: bool, of_peer: fn(PeerState) -> bool) -> Vec<NodeId> {
+    let mut nodes = nodes_where(node, |peer| peer.unreachable.is_none() && of_peer(peer));
+    nodes.extend(node.groups.own_node().filter(|_| of_own));
+    nodes
+}
+
+fn has_busy_script(node: &Node) -> bool {
+    node.peers.access.service().is_some_and(|service| service.has_busy_script())
+}
+
+/// The nodes whose clients get `BUSY`.
+pub(super) fn nodes_with_busy_scripts(node: &Node) -> Vec<NodeId> {
+    running_nodes(node, has_busy_script(node), |peer| peer.has_busy_script)
+}
+
 /// Warnings for the status about nodes at which, while they lead, `SAVE` makes no backup or writes will stop.
 pub(super) fn unfit_leaders(node: &Node) -> Vec<String> {
-    let matching = |of_own: bool, of_peer: fn(PeerState) -> bool| {
-        let mut nodes = nodes_where(node, |peer| peer.unreachable.is_none() && of_peer(peer));
-        nodes.extend(node.groups.own_node().filter(|_| of_own));
-        nodes
-    };
-    let failing = matching(node.groups.cannot_flush(), |peer| peer.cannot_flush).into_iter();
+    let failing = running_nodes(node, node.groups.cannot_flush(), |peer| peer.cannot_flush).into_iter();
     let mut warnings = Vec::from_iter(
         failing.map(|it| format!("node {it} cannot write its tables, so writes will stop while it leads: see its log")),
     );
     let has_save_to = node.peers.access.configured.settings.save_to.is_some();
-    if let Some(with) = matching(has_save_to, |peer| peer.has_save_to == Some(true)).first() {
-        warnings.extend(matching(!has_save_to, |peer| peer.has_save_to == Some(false)).iter().map(|without| {
-            format!("node {without} has no `save-to`, unlike node {with}: `SAVE` makes no backup while it leads")
-        }));
+    if let Some(with) = running_nodes(node, has_save_to, |peer| peer.has_save_to == Some(true)).first() {
+        warnings.extend(running_nodes(node, !has_save_to, |peer| peer.has_save_to == Some(false)).iter().map(
+            |without| {
+                format!("node {without} has no `save-to`, unlike node {with}: `SAVE` makes no backup while it leads")
+            },
+        ));
     }
     warnings
 }
@@ -235,6 +249,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| peer.failover_ms = message["failover"].as_u64());
     peers.update_peer(from, |peer| peer.has_save_to = message["has_save_to"].as_bool());
     peers.update_peer(from, |peer| peer.cannot_flush = message["cannot_flush"] == true);
+    peers.update_peer(from, |peer| peer.has_busy_script = message["busy_script"] == true);
     peers.update_peer(from, |peer| peer.omits_links = message["unreachable"].is_null());
     let missed = serde_json::from_value::<Vec<u16>>(message["unreachable"].clone()).unwrap_or_default();
     let is_missed = node.groups.own_node().is_some_and(|own| missed.contains(&own.0));

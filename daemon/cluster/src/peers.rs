@@ -26,6 +26,7 @@ use serde_json::{Value, json};
 use super::access::{LiveAccess, Protection};
 use super::directory_lock::DirectoryLock;
 use super::groups::roster::Roster;
+use super::groups::takeover::Takeovers;
 use super::identity::{NodeIdentity, Secret};
 use super::listener::set_timeouts;
 use super::node_info::NodeInfo;
@@ -73,6 +74,7 @@ pub struct PeerState {
     pub failover_ms: Option<u64>,
     pub has_save_to: Option<bool>,
     pub cannot_flush: bool,
+    pub has_busy_script: bool,
     /// It runs a release that does not report which nodes it reaches.
     pub omits_links: bool,
     /// The cause, if its disk is faulty.
@@ -122,6 +124,8 @@ pub struct PeerDirectory {
     peers: Mutex<HashMap<Fingerprint, PeerState>>,
     /// Frame senders that the member list lacked. They get node ids from `u16::MAX` downward.
     aliases: Mutex<Vec<Fingerprint>>,
+    /// Set before the first Raft frame is sent.
+    pub(super) takeovers: OnceLock<Takeovers>,
 }
 
 impl PeerDirectory {
@@ -144,6 +148,7 @@ impl PeerDirectory {
             own_info: Mutex::default(),
             peers: Mutex::default(),
             aliases: Mutex::default(),
+            takeovers: OnceLock::new(),
         })
     }
 
@@ -387,7 +392,9 @@ impl Dial for PeerDirectory {
         let mut stream = self.connect(&info.cluster_address, &info.key, DIAL_TIMEOUT)?;
         let mut request = self.greeting(&info.key);
         request["want"] = "frames".into();
-        protocol::call(&mut stream, &request)?;
+        let takeovers = self.takeovers.get();
+        takeovers.inspect(|it| it.add_to(&mut request));
+        protocol::call(&mut stream, &request).inspect_err(|error| takeovers.iter().for_each(|it| it.stop_at(error)))?;
         set_timeouts(stream.get_ref(), None)?;
         Ok(Box::new(FrameStream(stream)))
     }

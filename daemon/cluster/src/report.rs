@@ -9,7 +9,8 @@ use corering_groups::{Findings, RootHealth, UNRESPONSIVE_AFTER, Unready};
 
 use crate::groups::status::{add_groups, describe_drains};
 use crate::health::{
-    damaged_replicas, lagging_voters, nodes_shutting_down, unequal_peer_settings, unfit_leaders, unreported_faults,
+    damaged_replicas, lagging_voters, nodes_shutting_down, nodes_with_busy_scripts, unequal_peer_settings,
+    unfit_leaders, unreported_faults,
 };
 use crate::members::{describe_quorum, full_voters, leader, match_index, redis_node_id};
 use crate::monitor::{self, ProblemKind};
@@ -37,6 +38,12 @@ pub(crate) fn build(node: &Node, transfers: Vec<TransferReport>) -> ClusterRepor
     }
     if let Some(cause) = node.describe_applying_leader() {
         (report.advice, report.are_writes_stopped) = (format!("clients wait: {cause}"), true);
+    }
+    let may_lead = |it: &NodeId| node.groups.is_grown() || leader(&status).is_some_and(|leader| leader.node == *it);
+    if let Some(busy) = nodes_with_busy_scripts(node).into_iter().find(may_lead) {
+        let remedy = "send SCRIPT KILL or FUNCTION KILL, or if it has written, stop that node";
+        report.advice = format!("clients get BUSY from a script at node {busy}: {remedy}; {}", report.advice);
+        report.are_writes_stopped = true;
     }
     // A follower answers for a leader that cannot commit its first entry.
     if let Some(info) = leader(&status).filter(|leader| leader.id != status.id).and_then(NodeInfo::from_member)

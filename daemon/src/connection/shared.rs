@@ -344,4 +344,8 @@ impl ClientService for Shared {
     fn refuses_writes(&self) -> bool {
         self.stats.refuses_writes()
     }
+
+    fn has_busy_script(&self) -> bool {
+        self.scripts.busy.is_over_threshold()
+    }
 }

@@ -284,12 +284,17 @@ fn a_failover_is_announced_under_the_name_that_a_client_asked_for() {
 }
 
 #[test]
-fn the_status_works_beside_an_endless_script() {
-    let cluster = crate::group_operations::first_node(&["--busy-reply-threshold", "10"], &[], |_| ());
-    let (mut endless, mut other) = (Client::connect(cluster.port(0)), Client::connect(cluster.port(0)));
+fn the_status_names_the_node_of_an_endless_script() {
+    let mut cluster = crate::group_operations::first_node(&["--busy-reply-threshold", "10"], &[], |_| ());
+    crate::group_operations::join(&mut cluster, 1, &[]);
+    let (mut endless, mut other) = (Client::connect(cluster.port(1)), Client::connect(cluster.port(1)));
     endless.send(&["EVAL", "while true do end", "0"]).unwrap();
     until("the server is busy", || other.cmd("GET key").is_error());
-    let status = cluster.run(&["cluster"]);
+    let status = |node| corering(&["cluster", "--port", &cluster.port(node).to_string()]);
+    for output in [0, 1].map(status) {
+        let is_named = String::from_utf8_lossy(&output.stdout).contains("BUSY from a script at node 0");
+        assert!(is_named && output.status.code() == Some(1), "{output:?}");
+    }
     other.ok("SCRIPT KILL");
-    assert!(status.as_ref().is_ok_and(|status| status.contains("one node")), "{status:?}");
+    until("the status is clean", || status(1).status.success());
 }

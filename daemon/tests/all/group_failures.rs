@@ -23,6 +23,28 @@ fn two_groups(flags: &[&'static str]) -> Cluster {
 }
 
 #[test]
+fn a_node_that_could_not_ask_the_others_does_not_overwrite_their_quorum() {
+    for groups in ["all", "8192"] {
+        let mut cluster = two_groups(&[]);
+        cluster.stop(2);
+        until("a write succeeds", || !Client::connect(cluster.port(0)).cmd("MSET a new b new").is_error());
+        (0..2).for_each(|node| cluster.stop(node));
+        let said = tool(0, &["cluster", "alone", "--group", groups], &[&cluster.dir(2)]);
+        assert!(said.contains("node 0, node 1 could not be asked"), "{said}");
+        (0..2).for_each(|node| cluster.start(node, &[]));
+        for node in 0..2 {
+            until("it knows the leaders", || !Client::connect(cluster.port(node)).cmd("MGET a b").is_error());
+        }
+        let (status, log) = cluster.launch(2, &[]).map_or_else(|it| it, |mut node| (node.wait(), node.log_text()));
+        assert!(status.code() == Some(1) && log.contains("has not lost its quorum"), "{status}: {log}");
+        for node in 0..2 {
+            until("it serves", || !Client::connect(cluster.port(node)).cmd("SET c 1").is_error());
+            expect(&mut Client::connect(cluster.port(node)), "MGET a b => new new");
+        }
+    }
+}
+
+#[test]
 fn an_outdated_node_cannot_make_itself_the_only_voter_beside_newer_replicas() {
     let mut cluster = two_groups(&[]);
     cluster.stop(2);

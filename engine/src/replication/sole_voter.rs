@@ -23,7 +23,8 @@ use super::{Followed, Replica};
 use crate::shard::recover::sync_dir;
 
 /// More than the group can have used without this replica.
-const TERM_GAP: u64 = 1 << 20;
+#[doc(hidden)]
+pub const TERM_GAP: u64 = 1 << 20;
 const INDEX_GAP: u64 = 1 << 40;
 
 type ChildHost<'a> = &'a dyn Fn(SlotRange) -> Result<Arc<dyn Host>>;

@@ -9,6 +9,7 @@ pub(crate) mod roster;
 pub mod share;
 pub mod status;
 pub(crate) mod survey;
+pub(crate) mod takeover;
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;

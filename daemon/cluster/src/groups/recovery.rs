@@ -9,7 +9,7 @@ use corering_engine::runtime::Host;
 use corering_engine::runtime::host::Machine;
 use corering_engine::slots::{SLOTS, SlotRange};
 use corering_engine::{Error, Options};
-use corering_exec::exit::Failure;
+use corering_exec::exit::{self, Failure};
 use corering_groups::GroupId;
 
 use super::survey::Survey;
@@ -55,6 +55,10 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<Vec<G
     let check = |group| survey.check(group, &*host_of(&dir.host()?, group)?);
     // A refusal should come before the first change.
     stored()?.into_iter().filter(is_named).try_for_each(check)?;
+    let unreached = Vec::from_iter(survey.unreached(&*dir.host()?)?.iter().map(|node| format!("node {node}")));
+    if !unreached.is_empty() {
+        exit::warn(&format!("{} could not be asked; writes that only they have will be lost", unreached.join(", ")));
+    }
     // A split in a replica's log adds another replica.
     while let Some(group) = stored()?.into_iter().find(|group| is_named(group) && !done.contains(group)) {
         check(group)?;

@@ -3,7 +3,7 @@
 //! Guards: that step overwrites the group's other replicas. It is refused if a node that answers knows
 //! a leader or has a newer log, if those that answer are a quorum, or if a node accepts connections but
 //! does not answer.
-//! Does not: protect the replicas of nodes that are stopped or unreachable.
+//! Does not: protect the replicas of nodes that are stopped or unreachable; see `takeover.rs`.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub(crate) fn answer(node: &Node) -> Value {
 }
 
 /// The members that a stopped replica last knew.
-fn stored_members(host: &dyn Host) -> Result<Vec<Member>, Error> {
+pub(super) fn stored_members(host: &dyn Host) -> Result<Vec<Member>, Error> {
     let record = RaftStore::peek_record(&host.fs())?;
     Ok(record.extent.map_or(record.config.1, |extent| extent.members).all_members().cloned().collect())
 }
@@ -88,6 +88,13 @@ impl Survey {
             let calls = Vec::from_iter(others.map(|(node, info)| (node, scope.spawn(move || ask(info)))));
             calls.into_iter().filter_map(|(node, call)| Some((node, call.join().ok()??))).collect()
         })))
+    }
+
+    /// The other members of this replica's group that could not be asked.
+    pub fn unreached(&self, replica: &dyn Host) -> Result<Vec<NodeId>, Error> {
+        let own = RaftStore::peek_record(&replica.fs())?.id;
+        let others = stored_members(replica)?.into_iter().filter(|member| member.id != own).map(|member| member.node);
+        Ok(others.filter(|node| self.0.iter().all(|(asked, _)| asked != node)).collect())
     }
 
     /// Fails unless this replica may overwrite those that are running.

@@ -142,6 +142,10 @@ pub fn kill_longest_running(session: &mut Session, is_function: bool) -> Command
         }
         KillResult::OtherKind => Err(busy_error(!is_function)),
         KillResult::NotBusy => Err(CommandError::fixed("NOTBUSY No scripts in execution right now.")),
+        KillResult::Unkillable if session.cluster().is_some() => Err(CommandError::fixed(
+            "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either wait the \
+             script termination or stop the node that `corering cluster` names.",
+        )),
         KillResult::Unkillable => Err(CommandError::fixed(
             "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either wait the \
              script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.",
