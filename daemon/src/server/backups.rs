@@ -135,8 +135,7 @@ fn back_up_groups(cluster: &dyn Cluster, dest: &Path, options: BackupOptions) ->
     let options =
         ClusterBackupOptions { replace_other: options.replace_other, ..shared_backup(dest).map_err(Failure::usage)? };
     let report = cluster.back_up_groups(options).map_err(|reason| {
-        let otherwise = if Error::is_invalid_text(&reason) { exit::USAGE } else { exit::DISK };
-        Failure::new(if Error::is_damage_text(&reason) { exit::DAMAGED } else { otherwise }, reason)
+        Failure::new(if Error::is_damage_text(&reason) { exit::DAMAGED } else { exit::DISK }, reason)
     })?;
     let mut json = report_as_json(&report, &[]);
     json["lost_ranges"] = report.lost_ranges.into();

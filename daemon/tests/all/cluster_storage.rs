@@ -471,18 +471,12 @@ fn one_grown_node() -> Cluster {
 }
 
 #[test]
-fn a_failed_backup_of_groups_has_the_exit_status_of_its_cause() {
+fn a_backup_of_groups_that_meets_damage_has_its_exit_status() {
     let (cluster, home) = (one_grown_node(), tempfile::tempdir().unwrap());
-    let (dir, foreign, new) = (cluster.dir(0), home.path().join("foreign"), home.path().join("new"));
-    std::fs::create_dir_all(foreign.join("other")).unwrap();
-    let port = cluster.port(0).to_string();
-    for (status, dest, cause) in [(1, &foreign, "not part of a backup"), (2, &new, "is damaged")] {
-        if status == 2 {
-            damage_marked_blocks(&dir.join("groups"));
-        }
-        assert!(tool(status, &["backup"], &[&dir, dest]).contains(cause));
-        assert!(tool(status, &["cluster", "backup", "--port", &port], &[dest]).contains(cause));
-    }
+    let (dir, backup, port) = (cluster.dir(0), home.path().join("backup"), cluster.port(0).to_string());
+    damage_marked_blocks(&dir.join("groups"));
+    assert!(tool(2, &["backup"], &[&dir, &backup]).contains("is damaged"));
+    assert!(tool(2, &["cluster", "backup", "--port", &port], &[&backup]).contains("is damaged"));
 }
 
 #[test]

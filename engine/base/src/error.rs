@@ -230,12 +230,6 @@ impl Error {
         text.contains(" is damaged at byte ") || text.contains(" is damaged: ")
     }
 
-    /// Likewise for an [`Error::InvalidArgument`].
-    #[doc(hidden)]
-    pub fn is_invalid_text(text: &str) -> bool {
-        text.contains("invalid argument: ")
-    }
-
     /// Returns whether a write was refused for lack of space, and had no effect.
     #[doc(hidden)]
     pub fn is_refused_for_space(&self) -> bool {
