@@ -217,10 +217,11 @@ pub fn find<'a>(status: &'a RaftStatus, name: &str) -> Result<&'a Member, String
         member.node.0.to_string() == name || address == name || host == name || redis_node_id(member.id) == name
     };
     let mut found = status.members.iter().filter(matches_name);
-    match (found.next(), found.next()) {
-        (Some(member), None) => Ok(member),
-        (None, _) => Err(format!("unknown node {name}: specify its number or address")),
-        (Some(_), Some(_)) => Err(format!("several nodes are at {name}: specify the node number")),
+    // A node that is being rebuilt is listed twice.
+    match found.clone().max_by_key(|member| member.is_voter) {
+        Some(member) if found.all(|other| other.node == member.node) => Ok(member),
+        Some(_) => Err(format!("several nodes are at {name}: specify the node number")),
+        None => Err(format!("unknown node {name}: specify its number or address")),
     }
 }
 

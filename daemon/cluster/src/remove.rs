@@ -33,29 +33,35 @@ fn check_quorum(
     Ok(())
 }
 
+/// The membership without the node that `name` has found. One that is being rebuilt is listed twice; an id names
+/// only one of its replicas.
+fn without(members: &Members, target: &Member, name: &str) -> Members {
+    let is_id = name == members::redis_node_id(target.id);
+    members.iter().filter(|it| it.id != target.id && (is_id || it.node != target.node)).cloned().collect()
+}
+
 /// Removes the named node. The caller holds [`Node::operator_lock`].
 pub(super) fn remove(node: &Node, name: &str) -> Result<(), String> {
     let status = node.root_group.status();
-    let &Member { id, node: number, .. } = members::find(&status, name)?;
+    let target @ &Member { id, node: number, .. } = members::find(&status, name)?;
     if id == status.id {
         return Err("that node is the leader: transfer leadership first (`corering cluster lead`)".to_owned());
     }
     let (_, caught_up) = members::await_working(node, Some(number))
         .map_err(|(Refusal::Wait(reason) | Refusal::Refused(reason))| reason)?;
     // After that wait, a node that has just died has been silent for a failover timeout.
-    super::groups::commands::check_removal(node, members::find(&status, name)?, &caught_up)?;
+    super::groups::commands::check_removal(node, target, &caught_up)?;
     members::change_members(&*node.root_group, |status| {
         if let Some(target) = status.members.iter().find(|member| member.id == id) {
             check_quorum(&status.members, &caught_up, target, |it| members::describe_missing(node, it))?;
         }
-        Ok(status.members.iter().filter(|member| member.id != id).cloned().collect())
+        Ok(without(&status.members, target, name))
     })?;
-    let Some(info) = NodeInfo::from_member(members::find(&status, name)?) else { return Ok(()) };
+    let Some(info) = NodeInfo::from_member(target) else { return Ok(()) };
     let unrecorded = |reason: String| format!("the node was removed, but its key could not be revoked: {reason}");
     let committed = || members::await_committed(&node.root_group);
     // The leader may promote a spare learner meanwhile.
     let status = committed().or_else(|_| committed()).map_err(unrecorded)?;
-    // A node that is being rebuilt is listed twice.
     if !members::has_key(&status, &info.key) {
         let recorded = node.peers.update_identity(|identity| identity.removals.add(info.key, number));
         recorded.map_err(|failure| unrecorded(failure.message))?;
@@ -69,6 +75,18 @@ mod tests {
     use corering_engine::runtime::peers::NodeId;
 
     use super::*;
+
+    #[test]
+    fn a_node_that_is_being_rebuilt_is_removed_with_both_replicas() {
+        let mut status = members::tests::status(&[(1, true, 0), (2, true, 9), (3, true, 9), (4, false, 9)]);
+        (status.members[3].node, status.members[3].metadata) = (NodeId(3), status.members[2].metadata.clone());
+        let id = members::redis_node_id(ReplicaId(4));
+        for (name, found, left) in [("3", 3, &[1, 2][..]), ("10.0.0.3:6380", 3, &[1, 2]), (&id, 4, &[1, 2, 3])] {
+            let target = members::find(&status, name).unwrap();
+            let next = without(&status.members, target, name);
+            assert_eq!((target.id.0, &Vec::from_iter(next.iter().map(|it| it.id.0))[..]), (found, left), "{name}");
+        }
+    }
 
     #[test]
     fn a_removal_must_leave_a_responsive_quorum() {
