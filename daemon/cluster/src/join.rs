@@ -49,7 +49,8 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub const REMOVED: &str = "this node was removed from its cluster. To add it again, start it with an empty directory \
-    and a new invitation (`corering cluster invite`). To serve its old data separately, run `corering cluster alone`";
+    and a new invitation (`corering cluster invite`). To serve its old data separately, run `corering cluster alone`, \
+    unless the cluster has several groups";
 
 pub const LOST_IDENTITY: &str = "this cluster node has lost its file `node` or `member`. Remove it from the cluster, \
     and join again with an empty directory. If it has the last copy of the data, run `corering salvage`";

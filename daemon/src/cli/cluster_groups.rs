@@ -108,7 +108,7 @@ pub fn check_quorums(status: &Value) -> Result<(), Failure> {
     if !down.is_empty() {
         Err(Failure::usage(format!("CLUSTERDOWN these groups have no leader: {down}")))
     } else if *field(status, "writes_stopped") != Value::Null {
-        Err(Failure::usage("CLUSTERDOWN too few voters can be relied on to store writes"))
+        Err(Failure::usage("CLUSTERDOWN writes have stopped; the status names the cause"))
     } else {
         Ok(())
     }
