@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use super::access::Protection;
 use super::catalog::relay;
 use super::groups::commands::publish_drains;
+use super::groups::takeover;
 use super::listener::{NOT_A_MEMBER, set_timeouts};
 use super::node::Node;
 use super::node_info::NodeInfo;
@@ -62,6 +63,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     publish_drains(node);
     let mut message = node.peers.greeting(to);
     message["want"] = "health".into();
+    node.peers.takeovers.add_to(&mut message);
     message["removals"] = node.peers.removals().to_json();
     let others = node.peers.others();
     message["others"] = others.iter().map(|(_, info)| info.to_json()).collect();
@@ -267,17 +269,26 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
 /// Returns the reply to a health check from the node with this key.
 pub(super) fn handle_check(node: &Node, key: &Fingerprint, request: &Value) -> Value {
     if was_removed(node, key, request) {
-        return json!({ "removed": true });
+        return removal_notice(node);
     }
     if !node.peers.trusts(key, request) {
         return Refusal::Wait(NOT_A_MEMBER.to_owned()).to_json();
+    }
+    if let Some(objection) = takeover::objection(node, request) {
+        return Refusal::Refused(objection).to_json();
     }
     record_message(node, key, request);
     if request["probe_disk"] == true && !await_probe(node.groups.probe_disk()) {
         return Refusal::Wait("its disk probe does not run".to_owned()).to_json();
     }
     // The request itself may have reported the removal.
-    if node.peers.removals().contains(key) { json!({ "removed": true }) } else { health_message(node, key) }
+    if node.peers.removals().contains(key) { removal_notice(node) } else { health_message(node, key) }
+}
+
+fn removal_notice(node: &Node) -> Value {
+    let mut notice = json!({ "removed": true });
+    node.peers.takeovers.add_to(&mut notice);
+    notice
 }
 
 /// Returns `false` after a timeout.
@@ -367,7 +378,11 @@ pub(super) fn exchange(node: &Node, other: &NodeInfo, disk: DiskReport) -> io::R
     if node.peers.removals().contains(key) {
         return Ok(());
     }
-    match protocol::call(&mut stream, &request) {
+    let reply = protocol::call(&mut stream, &request).inspect_err(|error| node.peers.takeovers.stop_at(error));
+    if let Some(objection) = reply.as_ref().ok().and_then(|reply| takeover::objection(node, reply)) {
+        return Err(io::Error::other(format!("its replica comes from `corering cluster alone`, but {objection}")));
+    }
+    match reply {
         Ok(reply) if reply["removed"] == true => node.stop_as_removed(),
         Ok(reply) => record_message(node, key, &reply),
         Err(error) if is_unknown_request(&error) => {

@@ -108,10 +108,8 @@ fn handle_request(
             let is_unlisted_member = || status.leader != Some(status.id) && node.peers.trusts(key, request);
             let from = node.peers.node_id_by_key(key).or_else(|| is_unlisted_member().then(|| node.peers.alias(key)));
             let Some(from) = from else { return refuse(&mut stream, NOT_A_MEMBER) };
-            if let Some(objection) = crate::groups::takeover::objection(node, from, request) {
-                tracing::warn!(
-                    "refusing node {from}, which `corering cluster alone` has made the only voter: {objection}"
-                );
+            if let Some(objection) = crate::groups::takeover::objection(node, request) {
+                tracing::warn!("refusing node {from}, whose replica comes from `corering cluster alone`: {objection}");
                 return refuse(&mut stream, &objection);
             }
             node.peers.record_greeting(key, request);

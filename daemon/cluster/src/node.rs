@@ -157,8 +157,8 @@ impl Node {
         let (own_control, key) = (control.clone(), dir.key().cloned());
         let (lock, identity) = NodeIdentity::lock_and_load(&dir)?;
         let saved_catalog = Arc::clone(&identity.catalog);
-        let peer_directory = Arc::new(PeerDirectory::new(lock, identity, access)?);
-        peer_directory.takeovers.get_or_init(|| groups::takeover::Takeovers::read(&dir, control.clone()));
+        let takeovers = groups::takeover::Takeovers::read(&dir, control.clone());
+        let peer_directory = Arc::new(PeerDirectory::new(lock, identity, access, takeovers)?);
         // From now on restored replicas are ordinary ones, which a later join must leave alone.
         peer_directory.update_identity(|identity| identity.share = None)?;
         let (catalog, catalog_workers) = Catalog::new(Arc::clone(&peer_directory), saved_catalog);
@@ -257,6 +257,7 @@ impl Node {
             last_node_id: Mutex::new(NodeId(0)),
             ended: Mutex::new(ended),
         });
+        node.peers.takeovers.node.get_or_init(|| Arc::downgrade(&node));
         catalog_workers.start(&node)?;
         Ok(node)
     }

@@ -124,8 +124,7 @@ pub struct PeerDirectory {
     peers: Mutex<HashMap<Fingerprint, PeerState>>,
     /// Frame senders that the member list lacked. They get node ids from `u16::MAX` downward.
     aliases: Mutex<Vec<Fingerprint>>,
-    /// Set before the first Raft frame is sent.
-    pub(super) takeovers: OnceLock<Takeovers>,
+    pub(super) takeovers: Takeovers,
 }
 
 impl PeerDirectory {
@@ -133,6 +132,7 @@ impl PeerDirectory {
         directory: DirectoryLock,
         identity: NodeIdentity,
         access: Arc<LiveAccess>,
+        takeovers: Takeovers,
     ) -> Result<PeerDirectory, Failure> {
         Ok(PeerDirectory {
             tls: identity.tls()?,
@@ -148,7 +148,7 @@ impl PeerDirectory {
             own_info: Mutex::default(),
             peers: Mutex::default(),
             aliases: Mutex::default(),
-            takeovers: OnceLock::new(),
+            takeovers,
         })
     }
 
@@ -392,9 +392,8 @@ impl Dial for PeerDirectory {
         let mut stream = self.connect(&info.cluster_address, &info.key, DIAL_TIMEOUT)?;
         let mut request = self.greeting(&info.key);
         request["want"] = "frames".into();
-        let takeovers = self.takeovers.get();
-        takeovers.inspect(|it| it.add_to(&mut request));
-        protocol::call(&mut stream, &request).inspect_err(|error| takeovers.iter().for_each(|it| it.stop_at(error)))?;
+        self.takeovers.add_to(&mut request);
+        protocol::call(&mut stream, &request).inspect_err(|error| self.takeovers.stop_at(error))?;
         set_timeouts(stream.get_ref(), None)?;
         Ok(Box::new(FrameStream(stream)))
     }

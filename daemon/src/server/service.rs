@@ -171,7 +171,9 @@ impl Service {
             tracing::warn!("some clients did not read their replies in time; closing their connections");
         }
         let save = match stop_reason? {
-            StopReason::Failed(error @ Error::Corrupt { .. }) => return Err(close_after(&engine, error.into())),
+            StopReason::Failed(error @ (Error::Corrupt { .. } | Error::InvalidArgument { .. })) => {
+                return Err(close_after(&engine, error.into()));
+            }
             StopReason::Failed(error) => return Err(close_after(&engine, Failure::new(exit::DISK, error.to_string()))),
             StopReason::Requested { save } => save,
             StopReason::CreateCluster(..) | StopReason::LostLeadership => true,

@@ -45,6 +45,35 @@ fn a_node_that_could_not_ask_the_others_does_not_overwrite_their_quorum() {
 }
 
 #[test]
+fn a_follower_of_such_a_node_does_not_disturb_that_quorum_either() {
+    let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
+    (1..3).for_each(|node| join(&mut cluster, node, &[]));
+    cluster.await_voters(3);
+    join(&mut cluster, 3, &["--role", "learner"]);
+    for step in ["grow", "balance"] {
+        admin(&cluster, &[step]);
+    }
+    (0..4).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(2)]);
+    (2..4).for_each(|node| cluster.start(node, &[]));
+    until("a user is added", || !Client::connect(cluster.port(2)).cmd("ACL SETUSER minority").is_error());
+    until("the learner follows", || {
+        let users = Client::try_connect(cluster.port(3)).and_then(|mut client| client.try_call(&["ACL", "USERS"]));
+        cluster.lag(3) == Some(0) && users.is_ok_and(|users| text(&users).contains("minority"))
+    });
+    (2..4).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+
+    (0..2).for_each(|node| cluster.start(node, &[]));
+    for node in 0..2 {
+        until("it knows the leader", || !Client::connect(cluster.port(node)).cmd("ACL SETUSER majority").is_error());
+    }
+    let (status, log) = cluster.launch(3, &[]).map_or_else(|it| it, |mut node| (node.wait(), node.log_text()));
+    assert!(status.code() == Some(1) && log.contains("has not lost its quorum"), "{status}: {log}");
+    until("it serves", || !Client::connect(cluster.port(0)).cmd("SET a 1").is_error());
+    expect(&mut Client::connect(cluster.port(0)), "ACL USERS => default majority");
+}
+
+#[test]
 fn an_outdated_node_cannot_make_itself_the_only_voter_beside_newer_replicas() {
     let mut cluster = two_groups(&[]);
     cluster.stop(2);

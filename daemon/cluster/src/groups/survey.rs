@@ -5,6 +5,7 @@
 //! does not answer.
 //! Does not: protect the replicas of nodes that are stopped or unreachable; see `takeover.rs`.
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
@@ -91,7 +92,7 @@ impl Survey {
     }
 
     /// The other members of this replica's group that could not be asked.
-    pub fn unreached(&self, replica: &dyn Host) -> Result<Vec<NodeId>, Error> {
+    pub fn unreached(&self, replica: &dyn Host) -> Result<BTreeSet<NodeId>, Error> {
         let own = RaftStore::peek_record(&replica.fs())?.id;
         let others = stored_members(replica)?.into_iter().filter(|member| member.id != own).map(|member| member.node);
         Ok(others.filter(|node| self.0.iter().all(|(asked, _)| asked != node)).collect())

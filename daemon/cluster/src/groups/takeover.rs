@@ -1,18 +1,19 @@
-//! Keeps a replica that `corering cluster alone --group` has made the only voter from overwriting a group that works.
+//! Keeps the replicas that continue from `corering cluster alone --group` from overwriting a group that works.
 //!
-//! Guards: its node names such replicas before it sends any Raft frame. A peer that knows a leader of an
-//! earlier term refuses the connection, and the node stops. Both keep their data.
+//! Guards: a node names such replicas before it sends any Raft frame, and in each health check, which
+//! spreads users and removals. A peer that knows a leader from before their jump in terms refuses both.
+//! If such a group still has only one voter, the node stops. Both sides keep their data.
 //! Does not: protect a group that has no leader when the two meet.
 
 use std::io;
+use std::sync::{Arc, OnceLock, Weak};
 
 use corering_engine::Error;
-use corering_engine::raft::RaftGroup as _;
 use corering_engine::raft::store::RaftStore;
+use corering_engine::raft::{Member, RaftGroup as _, Term};
 use corering_engine::replication::TERM_GAP;
 use corering_engine::runtime::Host;
-use corering_engine::runtime::peers::NodeId;
-use corering_groups::GroupId;
+use corering_groups::{GroupId, LocalReplica};
 use serde_json::{Value, json};
 
 use super::recovery::stored_replicas;
@@ -22,33 +23,63 @@ use crate::node::Node;
 use crate::node_dir::NodeDir;
 
 const HAS_LEADER: &str = "has not lost its quorum";
+/// So that they fit into a message. One objection is enough.
+const NAMED_MAX: usize = 64;
 
-/// The groups that this node had taken over when it started, each with its term.
+/// A group's number, its term, and the nodes of its voters.
+type Takeover = (u16, u64, Vec<u16>);
+
+fn takeover(group: GroupId, term: Term, members: &[Member]) -> Option<Takeover> {
+    let voters = members.iter().filter(|member| member.is_voter).map(|member| member.node.0);
+    (term.0 >= TERM_GAP).then(|| (group.0, term.0, voters.collect()))
+}
+
+fn replicas(node: &Node) -> impl Iterator<Item = Arc<LocalReplica>> {
+    node.groups.data_replicas().into_iter().chain([Arc::clone(&node.root)])
+}
+
+/// This node's replicas whose terms have jumped.
 pub(crate) struct Takeovers {
-    terms: Vec<(u16, u64)>,
+    /// For the replicas that are not open yet.
+    at_start: Vec<Takeover>,
+    pub node: OnceLock<Weak<Node>>,
     control: ControlSender,
 }
 
 impl Takeovers {
     /// A replica that cannot be read is left out: it does not vote.
     pub fn read(dir: &NodeDir, control: ControlSender) -> Takeovers {
-        let term_of = |host: &dyn Host| {
-            let record = RaftStore::peek_record(&host.fs()).ok().filter(|it| it.hard_state.term.0 >= TERM_GAP)?;
-            let is_only_voter = stored_members(host).ok()?.iter().all(|it| it.is_voter == (it.id == record.id));
-            is_only_voter.then_some(record.hard_state.term.0)
+        let read = |(group, host): (GroupId, Arc<dyn Host>)| {
+            takeover(group, RaftStore::peek_record(&host.fs()).ok()?.hard_state.term, &stored_members(&*host).ok()?)
         };
         let root = dir.host().ok().map(|host| (GroupId::ROOT, host));
-        let replicas = stored_replicas(dir).unwrap_or_default().into_iter().chain(root);
-        Takeovers { terms: replicas.filter_map(|(group, host)| Some((group.0, term_of(&*host)?))).collect(), control }
+        let at_start = stored_replicas(dir).unwrap_or_default().into_iter().chain(root).filter_map(read).collect();
+        Takeovers { at_start, node: OnceLock::new(), control }
     }
 
-    pub fn add_to(&self, request: &mut Value) {
-        request["takeovers"] = json!(self.terms);
+    fn current(&self) -> Vec<Takeover> {
+        let mut all = self.at_start.clone();
+        for replica in self.node.get().and_then(Weak::upgrade).iter().flat_map(|node| replicas(node)) {
+            let status = replica.raft.status();
+            all.retain(|(group, ..)| *group != replica.group.0);
+            all.extend(takeover(replica.group, status.term, &status.members));
+        }
+        all.sort_by_key(|(group, _, voters)| (*group != GroupId::ROOT.0, voters.len()));
+        all.truncate(NAMED_MAX);
+        all
     }
 
-    /// Stops this node if the error is a peer's [`objection`].
+    pub fn add_to(&self, message: &mut Value) {
+        message["takeovers"] = json!(self.current());
+    }
+
+    /// Stops this node if the error is a peer's [`objection`] to a group with one voter. With more,
+    /// both sides have a quorum, and only the operator can choose.
     pub fn stop_at(&self, error: &io::Error) {
-        if error.kind() == io::ErrorKind::PermissionDenied && error.to_string().contains(HAS_LEADER) {
+        let is_refused = |(group, _, voters): &Takeover| {
+            voters.len() == 1 && error.to_string().starts_with(&format!("group {} {HAS_LEADER}", GroupId(*group)))
+        };
+        if error.kind() == io::ErrorKind::PermissionDenied && self.current().iter().any(is_refused) {
             self.control.send(ControlEvent::NodeFailed(Error::invalid(format!(
                 "{error}, so this node must not overwrite it after `corering cluster alone`. Start this node with an empty \
                  directory and `--join`. To keep its data instead, stop the other nodes, and start them one by one after it"
@@ -57,14 +88,14 @@ impl Takeovers {
     }
 }
 
-/// Why this node does not accept the frames of the node `from`.
-pub(crate) fn objection(node: &Node, from: NodeId, request: &Value) -> Option<String> {
-    let terms: Vec<(u16, u64)> = serde_json::from_value(request["takeovers"].clone()).ok()?;
-    node.groups.data_replicas().iter().chain([&node.root]).find_map(|replica| {
-        let (_, term) = terms.iter().find(|(group, _)| *group == replica.group.0)?;
+/// Why this node does not accept the sender of this message.
+pub(crate) fn objection(node: &Node, message: &Value) -> Option<String> {
+    let takeovers: Vec<Takeover> = serde_json::from_value(message["takeovers"].clone()).ok()?;
+    replicas(node).find_map(|replica| {
+        let (_, term, voters) = takeovers.iter().find(|(group, ..)| *group == replica.group.0)?;
         let status = replica.raft.status();
-        let leader = crate::members::leader(&status).filter(|leader| leader.node != from)?;
-        let is_older = status.term.0 + TERM_GAP / 2 < *term;
-        is_older.then(|| format!("group {} {HAS_LEADER}: node {} leads it", replica.group, leader.node))
+        let leader = crate::members::leader(&status)?.node;
+        let is_rival = status.term.0 + TERM_GAP / 2 < *term && voters[..] != [leader.0];
+        is_rival.then(|| format!("group {} {HAS_LEADER}: node {leader} leads it", replica.group))
     })
 }
