@@ -425,6 +425,7 @@ fn request_join(
         "want": "join", "ticket": target.ticket, "proofs": proofs, "about": info.to_json(), "protection": protection.to_json(),
         "feature_level": FeatureLevel::CURRENT.0,
         "encrypted": dir.is_encrypted(),
+        "has_first_group": dir.join(corering_groups::GroupId(0).dir()).join(MEMBER_FILE).exists(),
     });
     let reply = protocol::call(&mut stream, &request)?;
     set_timeouts(stream.get_ref(), None)?;

@@ -221,7 +221,8 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
     if level < FeatureLevel::RAFT_RS {
         return Err(json!({ "wait": UPGRADE_IN_PROGRESS }));
     }
-    if !node.groups.may_change_members(client.slots()) {
+    // A node with a replica of that group no longer needs the split in its log, and cannot report until it has joined.
+    if request["has_first_group"] != true && !node.groups.may_change_members(client.slots()) {
         return Err(json!({ "wait": "the first data group has not reported yet" }));
     }
     let keyring = super::node_dir::keyring_for_join(node.keyring.as_ref(), request)?;
