@@ -78,14 +78,14 @@ fn the_root_group_is_recovered_on_a_node_without_the_first_group() {
     let mut cluster = two_groups(&[]);
     (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
     std::fs::remove_dir_all(cluster.dir(1).join("groups/00000")).unwrap();
+    // Both survivors wait to be rebuilt, so node 2 cannot report group 0.
+    for identity in [1, 2].map(|node| cluster.dir(node).join("node")) {
+        let before = std::fs::read_to_string(&identity).unwrap();
+        assert!(before.contains(r#""is_left_behind":false"#), "{before}");
+        std::fs::write(identity, before.replace(r#""is_left_behind":false"#, r#""is_left_behind":true"#)).unwrap();
+    }
     tool(0, &["cluster", "alone", "--group", "root"], &[&cluster.dir(1)]);
     cluster.start(1, &[]);
-    until("it leads", || cluster.run(&["cluster", "invite"]).is_ok());
-    // As if the survivor had heard of the new term before it could report.
-    let identity = cluster.dir(2).join("node");
-    let before = std::fs::read_to_string(&identity).unwrap();
-    assert!(before.contains(r#""is_left_behind":false"#), "{before}");
-    std::fs::write(identity, before.replace(r#""is_left_behind":false"#, r#""is_left_behind":true"#)).unwrap();
     cluster.start(2, &[]);
     until("it gives group 8192 a quorum again", || {
         Client::try_connect(cluster.port(2))

@@ -13,6 +13,7 @@ use corering_exec::exit::{self, Failure};
 use corering_groups::GroupId;
 
 use super::survey::Survey;
+use crate::identity::NodeIdentity;
 use crate::join::run_on_thread;
 use crate::node_dir::NodeDir;
 
@@ -39,7 +40,7 @@ pub fn stored_replicas(dir: &NodeDir) -> Result<BTreeMap<GroupId, Arc<dyn Host>>
 
 /// Makes this node the only voter of the named groups. `all` names each of which it has a replica.
 pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<Vec<GroupId>, Failure> {
-    let _lock = dir.exclude_node()?;
+    let lock = dir.exclude_node()?;
     if !crate::join::is_node(dir)? || !dir.join(NODE_FILE).exists() || !is_split(&dir.host()?.fs())? {
         return Err(Failure::usage(format!("{} does not belong to a cluster with several groups", dir.display())));
     }
@@ -70,6 +71,13 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<Vec<G
             })
         })?;
         done.push(group);
+    }
+    drop(lock);
+    // The node would otherwise go on waiting for a snapshot of the group that it now leads.
+    if done.contains(&GroupId::ROOT) && NodeIdentity::load_or_create(dir)?.needs_rebuild {
+        let (mut lock, mut identity) = NodeIdentity::lock_and_load(dir)?;
+        identity.needs_rebuild = false;
+        identity.save(&mut lock)?;
     }
     Ok(done)
 }
