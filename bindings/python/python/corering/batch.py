@@ -93,7 +93,7 @@ class Batch(Updates):
         self._check = check if keeps is None else keeps._check
         self._batch = Writes(db)
         self._in_block = False
-        #: Whether the batch still has writes of a block that has ended.
+        #: Whether the batch still has the writes of a block that failed, or the blind updates of any that has ended.
         self._has_earlier_block = False
         #: After a flush, or a commit within a block: a second batch with the writes that were added since.
         self._uncommitted: Optional[Writes] = None
@@ -289,7 +289,8 @@ class Batch(Updates):
 
     def _leave_block(self, *, commits: bool) -> Optional[Writes]:
         """The writes that are still to be committed, or None."""
-        uncommitted, self._in_block, self._has_earlier_block = self._uncommitted, False, True
+        uncommitted, self._in_block = self._uncommitted, False
+        self._has_earlier_block |= not commits or bool(self._batch.updates)
         if self._in_doubt == "flush":
             if commits:
                 raise _earlier_outcome_unknown()
