@@ -78,7 +78,7 @@ impl Span {
             Some(name) => self.group.leader.prepare_outside(async { tx.prepare_for(name, receipt).await }).await,
             None => tx.commit_for(receipt).await,
         };
-        // The decision is refused once a participant has given the transaction up. A new attempt mends that.
+        // The decision is refused once a participant has aborted the transaction. A retry can succeed.
         if name.is_none() && version.as_ref().is_err_and(is_intent_conflict) {
             return Err(CallError::Conflict.into());
         }

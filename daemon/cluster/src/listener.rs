@@ -221,7 +221,7 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
     if level < FeatureLevel::RAFT_RS {
         return Err(json!({ "wait": UPGRADE_IN_PROGRESS }));
     }
-    // A node with a replica of that group no longer needs the split in its log, and cannot report until it has joined.
+    // A node with a replica of group 0 has applied the split, and cannot report until it has joined.
     if request["has_first_group"] != true && !node.groups.may_change_members(client.slots()) {
         return Err(json!({ "wait": "the first data group has not reported yet" }));
     }
