@@ -162,3 +162,29 @@ def test_a_batch_over_groups_yields_and_loses_nothing(tmp_path: Path) -> None:
 
 def test_a_session_outlasts_a_call_that_does_not_yield(tmp_path: Path) -> None:
     run(KEEP_ALIVE, tmp_path)
+
+
+UNPATCHED_THREADS = """
+from gevent import monkey
+monkey.patch_all(thread=False)
+import sys, time, corering, gevent
+
+def hold(lock, most):
+    with lock, lock:
+        inside.append(lock.token)
+        time.sleep(0.02)
+        assert len(inside) <= most
+        inside.remove(lock.token)
+
+with corering.open(sys.argv[1], shards=1) as db:
+    inside, shared = [], db.lock("l", mode="shared")
+    for locks, most in ([db.lock("l"), db.lock("l")], 1), ([db.lock("l")] * 2, 1), ([shared] * 2, 2):
+        gevent.joinall([gevent.spawn(hold, lock, most) for lock in locks], raise_error=True)
+    for _ in range(30):
+        gevent.spawn(hold, shared, 1).get()
+    assert not db.locks() and len(db.sessions()) < 10
+"""
+
+
+def test_greenlets_exclude_each_other_without_patched_threads(tmp_path: Path) -> None:
+    run(UNPATCHED_THREADS, tmp_path)

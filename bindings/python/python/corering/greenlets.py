@@ -22,6 +22,19 @@ def may_yield() -> bool:
     return gevent is None or not isinstance(gevent.getcurrent(), gevent.hub.Hub)
 
 
+def new_local() -> threading.local:
+    """Storage for each greenlet if waits let other greenlets run, even with `thread=False`; else for each thread."""
+    is_per_greenlet = is_cooperative() and "gevent" in sys.modules
+    local: threading.local = importlib.import_module("gevent.local").local() if is_per_greenlet else threading.local()
+    return local
+
+
+def current_id() -> int:
+    """Like `threading.get_ident`, for the owner of a `new_local`."""
+    gevent = sys.modules.get("gevent")
+    return id(gevent.getcurrent()) if gevent is not None and is_cooperative() else threading.get_ident()
+
+
 def new_poll() -> select.poll:
     """A poll object for one wait. That of gevent belongs to the thread that has created it."""
     poll: select.poll = select.poll() if may_yield() else unpatched("select", "poll")()

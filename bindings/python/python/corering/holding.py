@@ -7,6 +7,7 @@ import weakref
 from typing import TYPE_CHECKING, Callable, Optional
 
 from .errors import Error
+from .greenlets import new_local
 
 if TYPE_CHECKING:
     from .locks import Session
@@ -66,7 +67,8 @@ class Parties:
     """The session pool behind `Database.lock` and `Database.semaphore`.
 
     Each thread has one session. A thread that acquires the same semaphore again gets an extra
-    session, because a reentrant acquire takes no more permits.
+    session, because a reentrant acquire takes no more permits. Under gevent, each greenlet
+    counts as a thread.
 
     A session is reused by another thread once its own thread has ended and it holds nothing.
     """
@@ -80,7 +82,7 @@ class Parties:
 
     def reset(self) -> None:
         """Forgets all sessions without ending them."""
-        self._local = threading.local()
+        self._local = new_local()
         self._blocks: Blocks = {}
         #: Strong references, so that a lock that was acquired and forgotten stays held.
         self._all: set[Session] = set()

@@ -25,6 +25,7 @@ from .errors import (
     check,
     error,
 )
+from .greenlets import current_id
 from .holding import Blocks, Hold, Parties, Upgrade
 from .home import Home
 from .keeping import KeepAlive
@@ -459,7 +460,7 @@ class Lock:
 
     def _enter_block(self, session: Session, token: int) -> None:
         """A block that re-enters or upgrades an outer one relies on what that has read."""
-        blocks, thread = self._session_source._blocks, threading.get_ident()
+        blocks, thread = self._session_source._blocks, current_id()
         around = blocks.get((thread, self.name), [])
         for outer in [hold for block in around for hold in (block, *self._holds) if hold.session is block.session]:
             if outer.token != token and (outer in self._holds or (outer.was_shared and self._is_exclusive)):
