@@ -406,3 +406,30 @@ def test_a_loader_does_not_wait_for_its_own_lease(db: corering.Database) -> None
             assert await adb.cache(0).get_or_load(b"a", load) == db[b"a"] == b"inner!"
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("factors", [(2, 3), ([2], [3]), (lambda: 2, lambda: 3), (int, float)])
+def test_memoize_warns_of_two_closures_with_one_name(db: corering.Database, factors: tuple[object, object]) -> None:
+    calls: list[int] = []
+
+    def define(factor: object, keyspace: int = 1) -> Callable[[int], object]:
+        mutex = threading.Lock()
+
+        def local(n: int) -> int:
+            return n
+
+        @functools.wraps(local)
+        def wrapper(n: int) -> object:
+            with mutex:
+                calls.append(n)
+                return repr(factor), local(n)
+
+        return db.cache(keyspace).memoize()(wrapper)
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        first = define(factors[0])
+        assert first(1) == define(factors[0])(1) != define(factors[1], keyspace=2)(1)
+        calls.pop()
+    with pytest.warns(RuntimeWarning, match="a different closure of that name; pass name="):
+        define(factors[1])

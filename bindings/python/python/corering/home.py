@@ -38,6 +38,8 @@ class Home:
         self.messages = Messages(db, path)
         #: Closing ends the threads' sessions, whose locks must not pass to a waiter of this database.
         self.is_closing = False
+        #: By keyspace and name: a digest of the last memoized function's variables, and that function if it lives.
+        self.memoized: dict[tuple[int, str], tuple[bytes, Callable[[], object]]] = {}
         self.reset()
 
     def reset(self) -> None:

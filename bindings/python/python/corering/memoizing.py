@@ -6,6 +6,7 @@ on object identity, on the order of a set or dict, or on how the arguments were 
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import datetime
 import decimal
@@ -18,7 +19,9 @@ import pathlib
 import sys
 import types
 import uuid
+import weakref
 from collections import OrderedDict
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Callable, Optional, Protocol, TypeVar, Union, cast
 
 from .warning import warn
@@ -148,6 +151,57 @@ def _code_content(code: types.CodeType) -> tuple[object, ...]:
     return code.co_code, code.co_names, constants
 
 
+def _variables(function: types.FunctionType) -> list[object]:
+    """The values in a closure, except for the function itself."""
+    values = []
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or ()):
+        with contextlib.suppress(ValueError):
+            if name != function.__code__.co_name:
+                values.append(cell.cell_contents)
+    return values
+
+
+def _captured(value: Any, seen: dict[int, object]) -> bytes:
+    """A digest of the plain data and the code that `value` refers to. Other objects count by their
+    type, because a harmless redefinition has its own locks and connections.
+    """
+    kind = type(value)
+    parts: Iterable[object] = ()
+    if id(value) in seen:
+        return b""
+    if kind in (tuple, list, set, frozenset, dict, OrderedDict):
+        parts = list(value.items() if isinstance(value, dict) else value)
+    elif kind in _PLAIN:
+        return _encode(value)
+    elif kind is types.FunctionType:
+        parts = (*_variables(value), value.__defaults__, value.__kwdefaults__, _encode(_code_content(value.__code__)))
+    elif kind is functools.partial:
+        parts = value.func, value.args, value.keywords
+    elif kind is types.MethodType:
+        parts = value.__func__, value.__self__
+    elif issubclass(kind, (type, types.BuiltinFunctionType, types.ModuleType)):
+        parts = (value.__name__,)
+    elif issubclass(kind, enum.Enum):
+        parts = (value.value,)
+    elif issubclass(kind, tuple):
+        parts = value
+    elif dataclasses.is_dataclass(kind):
+        parts = [getattr(value, field.name, None) for field in dataclasses.fields(kind)]
+    seen[id(value)] = value
+    digests = [_captured(part, seen) for part in parts]
+    del seen[id(value)]
+    return hashlib.sha256(_encode((kind.__qualname__, sorted(digests) if kind in (set, frozenset, dict) else digests))).digest()
+
+
+def _wrapper_digest(function: Any) -> bytes:
+    """Omits the innermost function, which its name and its arguments stand for."""
+    inner = inspect.unwrap(function)
+    # The data may be nested too deeply, or be changed by another thread.
+    with contextlib.suppress(RuntimeError, TypeError):
+        return _captured(function, {id(inner): inner})
+    return b""
+
+
 def _origin(function: Callable[..., object]) -> str:
     """The function's module. All scripts have one name, so their path stands for it, or else the function's code."""
     module, inner = function.__module__, inspect.unwrap(function)
@@ -178,9 +232,12 @@ class Memoizer:
             raise TypeError(f"{function!r} has no unique name; pass name= to memoize")
         if self.name is None and _is_builtin_method(function):
             warn(f"{function!r} shares its cached results with that method of all objects of its type; pass name= to memoize")
+        name = f"{_origin(function)}.{function.__qualname__}" if self.name is None else self.name
+        is_rival = self.name is None and self._replaces_another(name, function)
         if self.name is None and _is_variant(function):
             warn(f"{function!r} shares its cached results with the function that it wraps; pass name= to memoize")
-        name = f"{_origin(function)}.{function.__qualname__}" if self.name is None else self.name
+        elif is_rival:
+            warn(f"{function!r} shares its cached results with a different closure of that name; pass name= to memoize")
         prefix, signature = f"memoize:{name}\0".encode(errors="surrogateescape"), inspect.signature(function)
         call = cast(Callable[..., Any], function)
 
@@ -217,6 +274,17 @@ class Memoizer:
         wrapper.invalidate = invalidate_async if is_async else invalidate
         wrapper.cache_clear = clear_async if is_async else functools.partial(self.cache.clear, prefix)
         return cast("Memoized[P, T]", wrapper)
+
+    def _replaces_another(self, name: str, function: Callable[..., object]) -> bool:
+        """Records `function`, and returns whether the last one of that name had other variables."""
+        memoized, key, digest = self.cache._db._home.memoized, (self.cache._keyspace, name), _wrapper_digest(function)
+        last = memoized.get(key)
+        memoized[key] = digest, weakref.ref(function) if inspect.isfunction(function) else lambda: None
+        if last is None or last[0] == digest:
+            return False
+        # Both may refer to one object that has changed since.
+        earlier = last[1]()
+        return earlier is None or _wrapper_digest(earlier) != digest
 
     def _dump(self, value: object) -> bytes:
         data = self.serializer.dumps(value)
