@@ -215,18 +215,33 @@ private:
     bool is_running() const { return !stopped_ && leases_.find(of_session)->second.lost == CORERING_OK; }
 
     /* A group of a cluster that does not answer must not keep the others' renewals waiting. So the
-     * session comes first, failed locks come last, and after a failure the rest wait less. */
+     * session comes first, failed locks come last, and after a failure the rest wait less: the locks
+     * that have not failed divide the time that is left, so that each gets its turn before it expires. */
     void run_pass(std::unique_lock<std::mutex> &held, milliseconds wait, corering_db *db, const corering_session &session) {
         const auto started = clock::now();
         std::multimap<std::pair<int, clock::time_point>, std::uint64_t> due;
+        auto turns_end = started + wait * 3 / 2;
+        int turns = 0;
+        bool failed_before = false;
         for (const auto &[number, one] : leases_) {
+            failed_before = failed_before || (one.lost == CORERING_OK && one.failed);
             if (one.lost == CORERING_OK && one.due - one.interval() / 2 <= started) {
-                due.insert({{number == of_session ? 0 : one.failed ? 2 : 1, one.due}, number});
+                const int rank = number == of_session ? 0 : one.failed ? 2 : 1;
+                due.insert({{rank, one.due}, number});
+                turns += rank == 1;
+                if (rank == 1 && one.renewed + one.ttl > started) {
+                    turns_end = std::min(turns_end, one.renewed + one.ttl);
+                }
             }
         }
         bool failed = false;
         for (auto one = due.begin(); one != due.end() && is_running() && clock::now() < started + wait * 3 / 2; ++one) {
-            (void)corering_set_deadline(static_cast<std::uint64_t>((failed ? wait / 5 : wait).count()));
+            milliseconds longest = failed ? wait / 5 : wait;
+            if (one->first.first == 1) {
+                const auto share = std::chrono::duration_cast<milliseconds>(turns_end - clock::now()) / (turns-- + 1);
+                longest = failed || failed_before ? std::clamp(share, milliseconds(10), longest) : longest;
+            }
+            (void)corering_set_deadline(static_cast<std::uint64_t>(longest.count()));
             failed = !renew(held, one->second, db, session) || failed;
         }
     }

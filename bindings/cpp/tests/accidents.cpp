@@ -1,4 +1,37 @@
 // Accidental uses of corering.hpp either work, are rejected, or do not compile. Usage: accidents DIR
+#include <corering.h>
+
+#include <atomic>
+#include <chrono>
+#include <string_view>
+#include <thread>
+
+/* Faults of a connection, injected between corering.hpp and the library. */
+namespace faults {
+
+thread_local std::uint64_t deadline_ms = 0;
+std::atomic<std::uint64_t> silent_ms{0}, silent_ms_before_answer{0};
+
+corering_status set_deadline(std::uint64_t wait_ms) { return corering_set_deadline(deadline_ms = wait_ms); }
+
+corering_status lock_renew(corering_db *db, const corering_session *session, const void *name, std::size_t name_len,
+                           std::uint64_t token, std::uint64_t *current) {
+    const std::string_view text(static_cast<const char *>(name), name_len);
+    if (text.substr(0, 6) == "silent") {
+        std::this_thread::sleep_for(std::chrono::milliseconds(deadline_ms));
+        silent_ms += deadline_ms;
+        return CORERING_ERROR_DISCONNECTED;
+    }
+    if (text == "answered" && silent_ms_before_answer == 0) {
+        silent_ms_before_answer = silent_ms.load();
+    }
+    return corering_lock_renew(db, session, name, name_len, token, current);
+}
+
+} // namespace faults
+
+#define corering_set_deadline faults::set_deadline
+#define corering_lock_renew faults::lock_renew
 #include <corering.hpp>
 
 #include "../../c/tests/backend.h"
@@ -6,7 +39,6 @@
 
 #include <cstdio>
 #include <cstdlib>
-#include <thread>
 #include <type_traits>
 
 namespace {
@@ -252,6 +284,22 @@ void a_session_that_is_resumed_without_its_ttl(corering::db &db) {
     CHECK(resumed.try_keep_alive());
 }
 
+void unanswered_renewals_let_no_other_lock_expire(corering::db &db) {
+    auto own = db.new_session();
+    corering::lock_options renewed;
+    renewed.ttl = 3s;
+    renewed.durability = corering::durability::none();
+    std::vector<corering::lock> locks;
+    for (const char *name : {"silent1", "silent2", "silent3", "silent4", "silent5", "silent6", "answered"}) {
+        locks.push_back(own.acquire(name, renewed));
+    }
+    while (faults::silent_ms_before_answer == 0) {
+        std::this_thread::sleep_for(10ms);
+    }
+    // The first renewal is due after a third of the ttl.
+    CHECK(faults::silent_ms_before_answer < 2000);
+}
+
 } // namespace
 
 int main(int argc, char **argv) {
@@ -269,6 +317,7 @@ int main(int argc, char **argv) {
     a_string_that_once_was_large(db);
     stop_ends_a_loop_over_a_watch(db);
     a_snapshot_that_was_moved(db);
+    unanswered_renewals_let_no_other_lock_expire(db);
     if (backend_is("directory")) {
         a_session_that_is_resumed_without_its_ttl(db);
         a_transient_session_that_is_detached(dir + "/transient", small);

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import signal
 import subprocess
@@ -14,10 +15,11 @@ import zlib
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import corering
 import pytest
-from corering import aio, recipes
+from corering import aio, keeping, recipes
 
 from .backends import until
 from .conftest import SMALL
@@ -771,3 +773,34 @@ def test_a_session_key_does_not_print_its_secret(db: corering.Database) -> None:
 def test_a_resumed_session_is_renewed_in_time_for_its_own_ttl(db: corering.Database, given: float, expected: float) -> None:
     with db.session(key=db.session(ttl=60).detach(), ttl=given) as session:
         assert session._keep_alive._lease.ttl == expected
+
+
+@pytest.mark.parametrize("silent", [5, 12, 140])
+@pytest.mark.parametrize("stagger", [0, 3])
+def test_unanswered_renewals_let_no_other_lock_expire(silent: int, stagger: float) -> None:
+    """Runs in a process of its own, because the simulated clock would reach other keep-alive threads."""
+    program = f"from {__name__} import simulate_renewals; simulate_renewals({silent}, {stagger})"
+    subprocess.run([sys.executable, "-c", program], cwd=Path(__file__).parent.parent, check=True)
+
+
+def simulate_renewals(silent: int, stagger: float) -> None:
+    clock = SimpleNamespace(now=0.0, wait_ms=0)
+    vars(keeping).update(
+        time=SimpleNamespace(monotonic=lambda: clock.now),
+        lib=SimpleNamespace(corering_set_deadline=functools.partial(setattr, clock, "wait_ms")),
+    )
+
+    def send(lease: keeping._Lease, is_answered: bool) -> bool:
+        assert not is_answered or clock.now < lease.renewed_at + lease.ttl
+        clock.now += 0.002 if is_answered else clock.wait_ms / 1000
+        return is_answered
+
+    renewals = []
+    for is_answered in [True] + [False] * (silent - 2) + [True, False, False, True]:
+        lease = keeping._Lease(10)
+        renewals.append(keeping._Renewal(lease, bool(renewals), functools.partial(send, lease, is_answered)))
+        clock.now += stagger / (silent + 3)
+    while clock.now < 60:
+        assert clock.now < renewals[-1].lease.renewed_at + 10
+        due = keeping.KeepAliveThread(None)._run_pass(renewals)
+        clock.now = max(clock.now, due)

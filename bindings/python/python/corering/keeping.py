@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 #: The shortest time for which the first renewal of a pass waits for a server, in seconds.
 _WAIT_MIN = 1.0
+#: The shortest wait of any renewal.
+_SHARE_MIN = 0.01
 #: A failed renewal is repeated sooner, so that its lease outlasts an outage that ends in time.
 _RETRY_AFTER = 0.25
 
@@ -125,17 +127,25 @@ class KeepAliveThread:
             self.wake(self._run_pass([renewal for keeper in keep_alives for renewal in keeper.renewals()]))
 
     def _run_pass(self, renewals: list[_Renewal]) -> float:
-        """Returns the next due time. Once a renewal has failed, the others wait less for their replies."""
+        """Returns the next due time. Once a renewal has failed, the others wait less for their replies:
+        the locks that have not failed divide the time that is left, so that each gets its turn before it expires.
+        """
         started = time.monotonic()
         wait = max(_WAIT_MIN, min((renewal.lease.ttl for renewal in renewals), default=0) / 3)
         end, short_wait = started + 1.5 * wait, wait / 5
-        for lease, _, send in sorted(renewals, key=lambda it: (it.lease.has_failed, it.is_lock, it.lease.due)):
-            if lease.due - lease.ttl / 6 <= started and (now := time.monotonic()) < end:
-                lib.corering_set_deadline(math.ceil(1000 * wait))
+        due = [it for it in renewals if it.lease.due - it.lease.ttl / 6 <= started]
+        untried = [it.lease.renewed_at + it.lease.ttl for it in due if not it.lease.has_failed]
+        turns_end = min([end, *(expiry for expiry in untried if expiry > started)])
+        has_failure = any(it.lease.has_failed for it in renewals)
+        for turn, (lease, is_lock, send) in enumerate(sorted(due, key=lambda it: (it.lease.has_failed, it.is_lock, it.lease.due))):
+            if (now := time.monotonic()) < end:
+                is_shared = has_failure and is_lock and not lease.has_failed
+                share = max(_SHARE_MIN, (turns_end - now) / (len(untried) - turn + 1)) if is_shared else wait
+                lib.corering_set_deadline(math.ceil(1000 * min(wait, share)))
                 if is_renewed := send():
                     lease.renewed_at, lease.due = now, now + lease.ttl / 3
                 else:
-                    wait, lease.due = short_wait, now + min(lease.ttl / 3, _RETRY_AFTER)
+                    has_failure, wait, lease.due = True, short_wait, now + min(lease.ttl / 3, _RETRY_AFTER)
                 lease.has_failed = not is_renewed
         return min((renewal.lease.due for renewal in renewals), default=math.inf)
 
