@@ -70,6 +70,27 @@ namespace detail {
 /* Declared here, because the names of <unistd.h> would collide with those of programs. */
 int process_id() noexcept __asm__("getpid") __attribute__((visibility("default")));
 
+/* What the lock objects have in common that the engine counts as one reentrant hold. */
+class tenure {
+public:
+    using clock = std::chrono::steady_clock;
+
+    /* The longest lease applies. Zero is no lease. */
+    void extend(milliseconds lease) noexcept {
+        restart();
+        lease_ = std::max(lease_.load(), lease.count() > 0 ? lease : milliseconds::max());
+    }
+    /* Call it after the reply, so that the lease does not end here before it does in the engine. */
+    void restart() noexcept { restarted_ = clock::now().time_since_epoch(); }
+    bool has_expired() const noexcept {
+        return std::chrono::duration_cast<milliseconds>(clock::now().time_since_epoch() - restarted_.load()) >= lease_.load();
+    }
+
+private:
+    std::atomic<milliseconds> lease_{milliseconds(0)};
+    std::atomic<clock::duration> restarted_{clock::duration(0)};
+};
+
 /* The locks that a session's keep-alive thread renews. Shared with the locks, which may outlive the
  * session object. */
 class roster {
@@ -79,20 +100,24 @@ public:
     /* A forked child has no keep-alive thread, and that thread may have held the mutex. */
     bool is_inherited() const noexcept { return process_ != process_id(); }
     /* Registers a lock and returns its number in the roster. */
-    std::uint64_t hold(bytes name, std::uint64_t token, milliseconds ttl) {
+    std::uint64_t hold(bytes name, std::uint64_t token, milliseconds ttl, std::shared_ptr<tenure> of) {
         const std::lock_guard<std::mutex> held(mutex_);
-        leases_.emplace(++last_, lease(std::string(name), token, ttl));
+        leases_.emplace(++last_, lease(std::string(name), token, ttl)).first->second.shared = std::move(of);
         changed_.notify_all();
         return last_;
     }
     /* Records a lock object, by the address of its name, until `forget`. */
-    void granted(const std::string &name, const corering_grant &grant) {
+    std::shared_ptr<tenure> granted(const std::string &name, const corering_grant &grant, milliseconds length) {
         const std::lock_guard<std::mutex> held(mutex_);
         holders &all = holders_[name];
         all.objects.insert(&name);
-        if (grant.count < 2) {
-            all.first_token = std::max(all.first_token, grant.token);
+        if (!all.latest || (grant.count < 2 && grant.token > all.first_token)) {
+            all.first_token = grant.token;
+            all.latest = std::make_shared<tenure>();
         }
+        const auto own = grant.token < all.first_token ? std::make_shared<tenure>() : all.latest;
+        own->extend(length);
+        return own;
     }
     /* Whether the session has begun a later hold, which the engine would upgrade in its place. */
     bool is_superseded(const std::string &name, std::uint64_t token) const {
@@ -153,6 +178,11 @@ public:
         }
         return ended_ && is_held ? status(CORERING_ERROR_NO_SESSION) : overdue;
     }
+    /* Whether a lock's lease may be renewed without its object: by the keep-alive thread, or after `detach`. */
+    bool is_renewed_elsewhere(std::uint64_t number) const {
+        const std::lock_guard<std::mutex> held(mutex_);
+        return stopped_ || (number != of_session && leases_.count(of_session) != 0);
+    }
     /* A lock whose release was denied ends only with its session, so a denied renewal is then final. */
     void release_denied() {
         const std::lock_guard<std::mutex> held(mutex_);
@@ -193,6 +223,7 @@ private:
         std::set<const std::string *> objects{};
         /* Of the session's latest hold. */
         std::uint64_t first_token = 0;
+        std::shared_ptr<tenure> latest{};
     };
 
     struct lease {
@@ -207,6 +238,8 @@ private:
         bool denied = false;
         bool upgrading = false;
         status lost = CORERING_OK;
+        /* Null for the session. */
+        std::shared_ptr<tenure> shared{};
 
         lease(std::string of, std::uint64_t granted, milliseconds time) : name(std::move(of)), token(granted), ttl(time) {}
         milliseconds interval() const { return std::max(ttl / 3, milliseconds(1)); }
@@ -262,6 +295,9 @@ private:
         const status code = number == of_session
                                 ? corering_session_keep_alive(db, &session)
                                 : corering_lock_renew(db, &session, then.name.data(), then.name.size(), then.token, nullptr);
+        if (code >= 0 && then.shared) {
+            then.shared->restart();
+        }
         held.lock();
         found = leases_.find(number);
         if (found != leases_.end()) {
@@ -316,17 +352,21 @@ public:
          std::shared_ptr<detail::roster> roster = nullptr)
         : db_(db), session_(session), name_(std::make_shared<const std::string>(name)), grant_(grant), options_(options),
           renewals_(std::move(roster)) {
+        const milliseconds length = options_.ttl.given() ? options_.ttl : options_.lease;
         if (is_renewed()) {
-            renewals_->granted(*name_, grant);
+            tenure_ = renewals_->granted(*name_, grant, length);
             if (options_.ttl.count() > 0) {
-                number_ = renewals_->hold(name, grant.token, options_.ttl);
+                number_ = renewals_->hold(name, grant.token, options_.ttl, tenure_);
             }
+        } else {
+            tenure_ = std::make_shared<detail::tenure>();
+            tenure_->extend(length);
         }
     }
     lock(lock &&other) noexcept
         : db_(std::exchange(other.db_, nullptr)), session_(other.session_), name_(other.name_),
           grant_(other.grant_), options_(other.options_), renewals_(std::move(other.renewals_)), number_(other.number_),
-          process_(other.process_), share_lost_(other.share_lost_.load()) {}
+          tenure_(other.tenure_), process_(other.process_), share_lost_(other.share_lost_.load()) {}
     lock &operator=(lock &&other) noexcept {
         if (this != &other) {
             release_quietly();
@@ -337,6 +377,7 @@ public:
             options_ = other.options_;
             renewals_ = std::move(other.renewals_);
             number_ = other.number_;
+            tenure_ = other.tenure_;
             process_ = other.process_;
             share_lost_ = other.share_lost_.load();
         }
@@ -354,12 +395,17 @@ public:
     /// The session's hold count when the lock was granted to this object.
     std::uint32_t count() const noexcept { return grant_.count; }
     /// The error with which renewing the lock or its session failed; OK if there was none. A loss
-    /// is detected with a delay, and not after `session::detach`.
+    /// is detected with a delay, and not after `session::detach`. CORERING_ERROR_LEASE_EXPIRED means
+    /// that the `lease` has ended, by this process's clock.
     status lost() const noexcept {
         if (share_lost_) {
             return CORERING_ERROR_NOT_HELD;
         }
-        return renewals_ ? renewals_->lost(number_, owns()) : CORERING_OK;
+        const status code = renewals_ ? renewals_->lost(number_, owns()) : CORERING_OK;
+        if (code == CORERING_OK && owns() && tenure_->has_expired() && !(renewals_ && renewals_->is_renewed_elsewhere(number_))) {
+            return CORERING_ERROR_LEASE_EXPIRED;
+        }
+        return code;
     }
     /// For `write_options::guards`. It borrows the name, whose address is stable when the lock
     /// moves.
@@ -384,8 +430,11 @@ public:
     }
     /// Renews the lease. A lock with a ttl is renewed automatically.
     result<done> try_renew() {
-        return detail::check(
-            corering_lock_renew(db_, &session_, name_->data(), name_->size(), grant_.token, nullptr));
+        const status code = corering_lock_renew(db_, &session_, name_->data(), name_->size(), grant_.token, nullptr);
+        if (code >= 0) {
+            tenure_->restart();
+        }
+        return detail::check(code);
     }
     /// Downgrades from exclusive to shared without releasing the lock.
     result<done> try_downgrade() {
@@ -416,6 +465,9 @@ public:
         }
         if (code >= 0) {
             share_lost_ = upgraded.count < 2;
+            if (!share_lost_) {
+                tenure_->restart();
+            }
             // The shared hold and the grant are one hold with a count of two, so release it once.
             // If the shared hold was lost, this releases the lock.
             grant_.token = upgraded.token;
@@ -475,6 +527,7 @@ private:
     /* Null: the lock is not renewed automatically. */
     std::shared_ptr<detail::roster> renewals_;
     std::uint64_t number_ = 0;
+    std::shared_ptr<detail::tenure> tenure_{};
     int process_ = detail::process_id();
     std::atomic<bool> share_lost_{false};
 };

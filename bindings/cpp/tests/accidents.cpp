@@ -300,6 +300,15 @@ void unanswered_renewals_let_no_other_lock_expire(corering::db &db) {
     CHECK(faults::silent_ms_before_answer < 2000);
 }
 
+void a_lock_is_lost_when_its_lease_ends(corering::db &db) {
+    auto own = db.new_session();
+    corering::lock_options brief;
+    brief.lease = 20ms;
+    const auto unlimited = own.acquire("unlimited"), inner = own.acquire("unlimited", brief), leased = own.acquire("leased", brief);
+    std::this_thread::sleep_for(25ms);
+    CHECK(leased.lost() == CORERING_ERROR_LEASE_EXPIRED && inner.lost() == CORERING_OK);
+}
+
 } // namespace
 
 int main(int argc, char **argv) {
@@ -318,6 +327,7 @@ int main(int argc, char **argv) {
     stop_ends_a_loop_over_a_watch(db);
     a_snapshot_that_was_moved(db);
     unanswered_renewals_let_no_other_lock_expire(db);
+    a_lock_is_lost_when_its_lease_ends(db);
     if (backend_is("directory")) {
         a_session_that_is_resumed_without_its_ttl(db);
         a_transient_session_that_is_detached(dir + "/transient", small);

@@ -804,3 +804,33 @@ def simulate_renewals(silent: int, stagger: float) -> None:
         assert clock.now < renewals[-1].lease.renewed_at + 10
         due = keeping.KeepAliveThread(None)._run_pass(renewals)
         clock.now = max(clock.now, due)
+
+
+def test_a_lock_is_lost_when_its_lease_ends(db: corering.Database) -> None:
+    lock = db.lock("l", lease=0.05)
+    assert lock.acquire()
+    eventually(lambda: db.lock_info("l") == [])
+    eventually(lambda: isinstance(lock.lost, corering.LeaseExpiredError))
+    assert not lock.release() and lock.lost is None
+
+
+def test_a_task_does_not_lose_a_lock_that_it_has_released(db: corering.Database) -> None:
+    async def main() -> None:
+        async with aio.AsyncDatabase(db) as adb, adb.lock("l", lease=0.05) as lock:
+            eventually(lambda: isinstance(lock.lost, corering.LeaseExpiredError))
+        assert lock.lost is None
+
+    asyncio.run(main())
+
+
+def test_a_lease_that_was_extended_is_not_reported_as_lost(db: corering.Database) -> None:
+    with db.lock("l", mode="shared", lease=600) as lock:
+        for extend in lock.renew, lock.upgrade, db.lock("l", lease=0.001).acquire:
+            lock._held().tenure.restarted_at -= 600
+            assert lock.lost is not None
+            extend()
+            time.sleep(0.002)
+            assert lock.lost is None
+    with db.lock("unlimited"), db.lock("unlimited", lease=0.001) as inner:
+        time.sleep(0.002)
+        assert inner.lost is None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 import weakref
 from typing import TYPE_CHECKING, Callable, Optional
 
@@ -13,16 +14,37 @@ if TYPE_CHECKING:
     from .locks import Session
 
 
+class Tenure:
+    """What the `Hold`s have in common that the engine counts as one reentrant hold."""
+
+    __slots__ = ("lease", "restarted_at")
+
+    def __init__(self) -> None:
+        #: The longest lease that was requested, in seconds. Infinite after a request without one.
+        self.lease = 0.0
+        self.restart()
+
+    def restart(self) -> None:
+        """Call it after the reply, so that the lease does not end here before it does in the engine."""
+        self.restarted_at = time.monotonic()
+
+    def has_expired(self) -> bool:
+        return 0 < self.lease <= time.monotonic() - self.restarted_at
+
+
 class Hold:
     """One session's hold on a lock, through one `Lock` object."""
 
-    __slots__ = ("__weakref__", "block", "count", "is_superseded", "lost", "name", "session", "thread", "token", "upgrading", "was_shared")
+    __slots__ = (
+        "__weakref__", "block", "count", "is_superseded", "lost", "name", "session", "tenure", "thread", "token", "upgrading", "was_shared",
+    )
 
     def __init__(self, session: Session, name: bytes) -> None:
         self.session, self.name = session, name
         #: See `Parties.thread`. `None` for a lock of a `Session`, which all threads hold together.
         self.thread: object = None
         self.token = 0
+        self.tenure = Tenure()
         self.count = 0
         #: The thread and the count, if it has an entry in `Blocks`.
         self.block: Optional[tuple[int, int]] = None
@@ -54,6 +76,7 @@ class Upgrade:
         for hold in self.holds:
             if count > 1:
                 hold.token = max(hold.token, token)
+                hold.tenure.restart()
             elif token > hold.token:
                 hold.is_superseded = True
                 hold.session._forget_hold(hold.name, hold)

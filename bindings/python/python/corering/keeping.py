@@ -175,8 +175,12 @@ class KeepAlive:
         self._thread.remove(self, ends_session)
 
     def overdue(self, hold: Optional[Hold] = None) -> Optional[Error]:
-        """An error while renewals of the session, or of `hold`, are denied, or none has succeeded for its time to live."""
+        """An error while renewals of the session, or of `hold`, are denied, or none has succeeded for its time to live.
+        Also once the lease has ended of a hold that is not renewed automatically.
+        """
         lease = self._lease if hold is None else self._held.get(hold)
+        if hold and not (lease and self._is_active) and not hold.session._is_detached and hold.tenure.has_expired():
+            return error(lib.CORERING_ERROR_LEASE_EXPIRED, f"the lease of {hold.tenure.lease:g} s has ended")
         if lease and self._is_active and (denied := lease.denied):
             return denied
         if lease and self._is_active and (self._thread.is_busy or lease.has_failed) and time.monotonic() > lease.renewed_at + lease.ttl:
@@ -215,6 +219,8 @@ class KeepAlive:
         if not self._is_active or hold not in self._held:
             return True
         status: int = lib.corering_lock_renew(self._thread.db, self.key, hold.name, len(hold.name), token, ffi.NULL)
+        if status >= 0:
+            hold.tenure.restart()
         if lease.is_ended_by(status):
             lost = last_error(status)
             with self._thread.lock:

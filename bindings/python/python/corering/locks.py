@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import threading
 import time
@@ -26,7 +27,7 @@ from .errors import (
     error,
 )
 from .greenlets import current_id
-from .holding import Blocks, Hold, Parties, Upgrade
+from .holding import Blocks, Hold, Parties, Tenure, Upgrade
 from .home import Home
 from .keeping import KeepAlive
 from .looking import LockEntry as LockEntry
@@ -402,13 +403,14 @@ class Lock:
         """The error with which renewing the lock or its session failed, or None. A loss is detected
         with a delay. A `DisconnectedError` means that no renewal was answered for a ttl; it goes away if
         the lock turns out to be held still. So does a `DeniedError`, if the permission returns within the ttl.
+        A `LeaseExpiredError` means that the `lease` has ended, by this process's clock.
         Nothing is detected after `Session.detach`.
         """
         hold = self._guarding_hold()
         if hold is not None:
             if self.held and hold.session._closed and not (hold.session._is_detached or hold.lost or hold.session.lost):
                 return error(lib.CORERING_ERROR_NO_SESSION, "the lock's session was closed")
-            return hold.lost or hold.session.lost or hold.session._keep_alive.overdue(hold)
+            return hold.lost or hold.session.lost or (hold.session._keep_alive.overdue(hold) if self.held else None)
         return self._session_source.lost if isinstance(self._session_source, Session) else None
 
     @property
@@ -443,13 +445,16 @@ class Lock:
         self._enter(self.session, token)
 
     def _enter(self, session: Session, token: int) -> None:
+        tenure = next((hold.tenure for hold in session._holds_on(self.name) if hold.token == token), None) or Tenure()
+        tenure.restart()
+        tenure.lease = max(tenure.lease, self._options.lease_ms / 1000 or math.inf)
         with self._mutex:
             hold = next((hold for hold in self._holds if hold.session is session), None)
             if hold is None:
                 hold = Hold(session, self.name)
                 hold.thread = self._thread()
                 self._holds.append(hold)
-            hold.token, hold.lost, hold.is_superseded = token, None, False
+            hold.token, hold.tenure, hold.lost, hold.is_superseded = token, tenure, None, False
             hold.count += 1
             if len(self._acquirers) < 2:
                 self._acquirers.add(hold.thread)
@@ -645,6 +650,7 @@ class Lock:
         hold = self._held()
         session = hold.session
         check(lib.corering_lock_renew(session._db, session._key, self.name, len(self.name), hold.token, ffi.NULL))
+        hold.tenure.restart()
 
     def downgrade(self) -> None:
         """Downgrades from exclusive to shared without releasing the lock."""
@@ -710,6 +716,7 @@ class Lock:
             # Two instances, because a raised exception refers to this object through its traceback.
             hold.lost = error(lib.CORERING_ERROR_NOT_HELD, _SHARE_LOST)
             raise error(lib.CORERING_ERROR_NOT_HELD, _SHARE_LOST)
+        hold.tenure.restart()
         if self.ttl and isinstance(hold.lost, WrongTokenError):
             # An earlier upgrade with an unknown outcome had replaced the token.
             hold.lost = None
