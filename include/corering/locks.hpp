@@ -86,6 +86,13 @@ public:
         return std::chrono::duration_cast<milliseconds>(clock::now().time_since_epoch() - restarted_.load()) >= lease_.load();
     }
 
+    /* The token of the latest upgrade through any of the objects, or zero. */
+    std::atomic<std::uint64_t> token{0};
+    /* Only then can an upgrade replace the token. */
+    std::atomic<bool> was_shared{false};
+    /* The upgrades in flight. */
+    std::atomic<unsigned> upgrades{0};
+
 private:
     std::atomic<milliseconds> lease_{milliseconds(0)};
     std::atomic<clock::duration> restarted_{clock::duration(0)};
@@ -99,10 +106,11 @@ public:
 
     /* A forked child has no keep-alive thread, and that thread may have held the mutex. */
     bool is_inherited() const noexcept { return process_ != process_id(); }
-    /* Registers a lock and returns its number in the roster. */
-    std::uint64_t hold(bytes name, std::uint64_t token, milliseconds ttl, std::shared_ptr<tenure> of) {
+    /* Registers a lock that is `granted`, and returns its number in the roster. */
+    std::uint64_t hold(const std::string &name, std::uint64_t token, milliseconds ttl, const std::shared_ptr<tenure> &of) {
         const std::lock_guard<std::mutex> held(mutex_);
-        leases_.emplace(++last_, lease(std::string(name), token, ttl)).first->second.shared = std::move(of);
+        leases_.emplace(++last_, lease(name, std::max(token, of->token.load()), ttl)).first->second.shared = of;
+        holders_[name].objects[&name] = last_;
         changed_.notify_all();
         return last_;
     }
@@ -110,8 +118,11 @@ public:
     std::shared_ptr<tenure> granted(const std::string &name, const corering_grant &grant, milliseconds length) {
         const std::lock_guard<std::mutex> held(mutex_);
         holders &all = holders_[name];
-        all.objects.insert(&name);
-        if (!all.latest || (grant.count < 2 && grant.token > all.first_token)) {
+        all.objects.emplace(&name, of_session);
+        const bool is_new_token = !all.latest || grant.token > std::max(all.first_token, all.latest->token.load());
+        if (is_new_token && all.latest && grant.count >= 2 && all.latest->was_shared) {
+            replace_token(all, grant.token);
+        } else if (is_new_token) {
             all.first_token = grant.token;
             all.latest = std::make_shared<tenure>();
         }
@@ -136,23 +147,27 @@ public:
         }
     }
     /* During an upgrade, the engine may have a newer token than the roster. */
-    void upgrading(std::uint64_t number) {
-        const std::lock_guard<std::mutex> held(mutex_);
-        const auto found = leases_.find(number);
-        if (number != of_session && found != leases_.end()) {
-            found->second.upgrading = true;
-        }
-    }
-    void upgraded(std::uint64_t number, std::uint64_t token) {
-        const std::lock_guard<std::mutex> held(mutex_);
-        const auto found = leases_.find(number);
-        if (number != of_session && found != leases_.end()) {
-            found->second.upgrading = false;
-            if (std::exchange(found->second.token, token) != token) {
-                found->second.lost = CORERING_OK;
+    status acquire(corering_db *db, const corering_session &session, bytes name, const corering_lock_options &options,
+                   corering_grant &grant) {
+        std::shared_ptr<tenure> shared;
+        if (options.mode == CORERING_LOCK_EXCLUSIVE && !is_inherited()) {
+            const std::lock_guard<std::mutex> held(mutex_);
+            const auto found = holders_.find(name);
+            if (found != holders_.end() && found->second.latest->was_shared) {
+                shared = found->second.latest;
+                shared->upgrades++;
             }
-            changed_.notify_all();
         }
+        const status code = corering_lock_acquire(db, &session, name.data(), name.size(), &options, &grant);
+        if (shared) {
+            const std::lock_guard<std::mutex> held(mutex_);
+            const auto found = holders_.find(name);
+            if (code >= 0 && grant.count >= 2 && found != holders_.end() && found->second.latest == shared) {
+                replace_token(found->second, grant.token);
+            }
+            shared->upgrades--;
+        }
+        return code;
     }
     status lost(std::uint64_t number, bool is_held = true) const {
         if (is_inherited()) {
@@ -220,7 +235,8 @@ private:
     static constexpr std::uint64_t of_session = 0;
 
     struct holders {
-        std::set<const std::string *> objects{};
+        /* With their numbers; `of_session` for those without a ttl. */
+        std::map<const std::string *, std::uint64_t> objects{};
         /* Of the session's latest hold. */
         std::uint64_t first_token = 0;
         std::shared_ptr<tenure> latest{};
@@ -236,7 +252,6 @@ private:
         bool failed = false;
         /* A renewal was denied, and none has succeeded since. */
         bool denied = false;
-        bool upgrading = false;
         status lost = CORERING_OK;
         /* Null for the session. */
         std::shared_ptr<tenure> shared{};
@@ -244,6 +259,19 @@ private:
         lease(std::string of, std::uint64_t granted, milliseconds time) : name(std::move(of)), token(granted), ttl(time) {}
         milliseconds interval() const { return std::max(ttl / 3, milliseconds(1)); }
     };
+
+    /* Gives the token of an upgrade to all objects of the session's latest hold. */
+    void replace_token(const holders &all, std::uint64_t token) {
+        all.latest->token = std::max(all.latest->token.load(), token);
+        for (const auto &object : all.objects) {
+            const auto found = leases_.find(object.second);
+            if (found != leases_.end() && found->second.shared == all.latest && found->second.token < token) {
+                found->second.token = token;
+                found->second.lost = CORERING_OK;
+            }
+        }
+        changed_.notify_all();
+    }
 
     bool is_running() const { return !stopped_ && leases_.find(of_session)->second.lost == CORERING_OK; }
 
@@ -302,7 +330,7 @@ private:
         found = leases_.find(number);
         if (found != leases_.end()) {
             lease &one = found->second;
-            const bool is_upgraded = one.token != then.token || one.upgrading;
+            const bool is_upgraded = one.token != then.token || (one.shared && one.shared->upgrades != 0);
             /* An upgrade replaces the token, and restarts the lease itself. */
             one.failed = code < 0 && !(is_upgraded && code == CORERING_ERROR_WRONG_TOKEN);
             /* An early repeat lets the lease outlast an outage that ends in time. */
@@ -324,7 +352,7 @@ private:
     mutable std::mutex mutex_{};
     std::condition_variable changed_{};
     std::map<std::uint64_t, lease> leases_{};
-    std::map<std::string, holders> holders_{};
+    std::map<std::string, holders, std::less<>> holders_{};
     std::uint64_t last_ = of_session;
     bool stopped_ = false;
     bool ended_ = false;
@@ -356,11 +384,14 @@ public:
         if (is_renewed()) {
             tenure_ = renewals_->granted(*name_, grant, length);
             if (options_.ttl.count() > 0) {
-                number_ = renewals_->hold(name, grant.token, options_.ttl, tenure_);
+                number_ = renewals_->hold(*name_, grant.token, options_.ttl, tenure_);
             }
         } else {
             tenure_ = std::make_shared<detail::tenure>();
             tenure_->extend(length);
+        }
+        if (options_.mode == CORERING_LOCK_SHARED) {
+            tenure_->was_shared = true;
         }
     }
     lock(lock &&other) noexcept
@@ -391,7 +422,7 @@ public:
     bool owns() const noexcept { return db_ != nullptr; }
     const std::string &name() const noexcept CORERING_LENDS { return *name_; }
     /// The fencing token: larger than that of every earlier grant.
-    std::uint64_t token() const noexcept { return grant_.token; }
+    std::uint64_t token() const noexcept { return std::max(grant_.token, tenure_->token.load()); }
     /// The session's hold count when the lock was granted to this object.
     std::uint32_t count() const noexcept { return grant_.count; }
     /// The error with which renewing the lock or its session failed; OK if there was none. A loss
@@ -409,7 +440,7 @@ public:
     }
     /// For `write_options::guards`. It borrows the name, whose address is stable when the lock
     /// moves.
-    corering_guard guard() const noexcept { return corering_guard{name_->data(), name_->size(), grant_.token}; }
+    corering_guard guard() const noexcept { return corering_guard{name_->data(), name_->size(), token()}; }
     /// What a guard's name points to.
     const std::shared_ptr<const std::string> &shared_name() const noexcept { return name_; }
 
@@ -421,7 +452,7 @@ public:
         stop_renewal();
         const auto raw = options_.raw();
         const status code = corering_lock_release(std::exchange(db_, nullptr), &session_, name_->data(), name_->size(),
-                                                  grant_.token, &raw, &left.count, &left.expired);
+                                                  token(), &raw, &left.count, &left.expired);
         note_release(code);
         if (code < 0) {
             return failure::last(code);
@@ -430,7 +461,7 @@ public:
     }
     /// Renews the lease. A lock with a ttl is renewed automatically.
     result<done> try_renew() {
-        const status code = corering_lock_renew(db_, &session_, name_->data(), name_->size(), grant_.token, nullptr);
+        const status code = corering_lock_renew(db_, &session_, name_->data(), name_->size(), token(), nullptr);
         if (code >= 0) {
             tenure_->restart();
         }
@@ -439,16 +470,17 @@ public:
     /// Downgrades from exclusive to shared without releasing the lock.
     result<done> try_downgrade() {
         const auto raw = options_.raw();
+        tenure_->was_shared = true;
         return detail::check(
-            corering_lock_downgrade(db_, &session_, name_->data(), name_->size(), grant_.token, &raw, nullptr));
+            corering_lock_downgrade(db_, &session_, name_->data(), name_->size(), token(), &raw, nullptr));
     }
-    /// Upgrades from shared to exclusive, which gives the lock a new token. Waits for the other
-    /// holders, ahead of all other waiters, and keeps the shared hold meanwhile. Two concurrent
-    /// upgrades deadlock: one of them gets that error and should release its lock.
+    /// Upgrades from shared to exclusive, which gives all of the session's objects for the lock a
+    /// new token. Waits for the other holders, ahead of all other waiters, and keeps the shared hold
+    /// meanwhile. Two concurrent upgrades deadlock: one of them gets that error and should release its lock.
     /// CORERING_ERROR_NOT_HELD means that the shared hold was lost: others may have held the lock
     /// since, and it is not held now.
     result<done> try_upgrade(std::optional<milliseconds> wait = std::nullopt) {
-        if (share_lost_ || (owns() && is_renewed() && renewals_->is_superseded(*name_, grant_.token))) {
+        if (share_lost_ || (owns() && is_renewed() && renewals_->is_superseded(*name_, token()))) {
             return lose_share();
         }
         lock_options options = options_;
@@ -456,13 +488,8 @@ public:
         options.wait = wait;
         const auto raw = options.raw();
         corering_grant upgraded{};
-        if (is_renewed()) {
-            renewals_->upgrading(number_);
-        }
-        status code = corering_lock_acquire(db_, &session_, name_->data(), name_->size(), &raw, &upgraded);
-        if (is_renewed()) {
-            renewals_->upgraded(number_, code >= 0 ? upgraded.token : grant_.token);
-        }
+        status code = renewals_ ? renewals_->acquire(db_, session_, *name_, raw, upgraded)
+                                : corering_lock_acquire(db_, &session_, name_->data(), name_->size(), &raw, &upgraded);
         if (code >= 0) {
             share_lost_ = upgraded.count < 2;
             if (!share_lost_) {
@@ -501,7 +528,7 @@ private:
         if (db_ != nullptr && process_ == detail::process_id()) {
             stop_renewal();
             const auto raw = options_.raw();
-            note_release(corering_lock_release(db_, &session_, name_->data(), name_->size(), grant_.token, &raw,
+            note_release(corering_lock_release(db_, &session_, name_->data(), name_->size(), token(), &raw,
                                                nullptr, nullptr));
         }
     }
@@ -705,8 +732,7 @@ public:
         }
         const auto raw = options.raw();
         corering_grant grant{};
-        const status code =
-            corering_lock_acquire(state_->db, &state_->key, name.data(), name.size(), &raw, &grant);
+        const status code = state_->roster->acquire(state_->db, state_->key, name, raw, grant);
         if (code < 0) {
             return failure::last(code);
         }

@@ -205,7 +205,7 @@ public:
         options.wait = wait;
         return session_.acquire(name_, options);
     }
-    /// A current reader must instead call `upgrade` on the lock that `read` returned.
+    /// For a current reader, this is an upgrade.
     lock write(std::optional<milliseconds> wait = std::nullopt) {
         lock_options options;
         options.wait = wait;

@@ -309,6 +309,30 @@ void a_lock_is_lost_when_its_lease_ends(corering::db &db) {
     CHECK(leased.lost() == CORERING_ERROR_LEASE_EXPIRED && inner.lost() == CORERING_OK);
 }
 
+void all_objects_of_a_hold_follow_an_upgrade(corering::db &db) {
+    auto own = db.new_session();
+    for (const bool by_acquire : {false, true}) {
+        {
+            auto outer = own.acquire("nested", corering::lock_options::shared());
+            auto inner = own.acquire("nested", by_acquire ? corering::lock_options() : corering::lock_options::shared());
+            if (!by_acquire) {
+                inner.upgrade();
+            }
+            CHECK(outer.token() == inner.token() && db.put("k", "v", guarded_by(outer)) > 0);
+            outer.downgrade();
+            outer.upgrade();
+            CHECK(outer.token() == inner.token());
+        }
+        CHECK(db.lock_info("nested").empty());
+    }
+    auto brief = corering::lock_options::shared();
+    brief.lease = 1ms;
+    const auto expired = own.acquire("nested", brief);
+    (void)db.new_session().acquire("nested");
+    const auto later = own.acquire("nested"), again = own.acquire("nested");
+    CHECK(expired.token() < again.token());
+}
+
 } // namespace
 
 int main(int argc, char **argv) {
@@ -328,6 +352,7 @@ int main(int argc, char **argv) {
     a_snapshot_that_was_moved(db);
     unanswered_renewals_let_no_other_lock_expire(db);
     a_lock_is_lost_when_its_lease_ends(db);
+    all_objects_of_a_hold_follow_an_upgrade(db);
     if (backend_is("directory")) {
         a_session_that_is_resumed_without_its_ttl(db);
         a_transient_session_that_is_detached(dir + "/transient", small);
