@@ -92,6 +92,8 @@ public:
     std::atomic<bool> was_shared{false};
     /* The upgrades in flight. */
     std::atomic<unsigned> upgrades{0};
+    /* Each may have replaced the token, and added to the engine's hold count. */
+    std::atomic<std::uint32_t> unknown_upgrades{0};
 
 private:
     std::atomic<milliseconds> lease_{milliseconds(0)};
@@ -136,6 +138,10 @@ public:
         const auto found = holders_.find(name);
         return found != holders_.end() && found->second.first_token > token;
     }
+    bool has_objects(const std::string &name) const {
+        const std::lock_guard<std::mutex> held(mutex_);
+        return holders_.count(name) != 0;
+    }
     void forget(const std::string &name, std::uint64_t number) {
         const std::lock_guard<std::mutex> held(mutex_);
         const auto found = holders_.find(name);
@@ -165,6 +171,7 @@ public:
             if (code >= 0 && grant.count >= 2 && found != holders_.end() && found->second.latest == shared) {
                 replace_token(found->second, grant.token);
             }
+            shared->unknown_upgrades += code == CORERING_ERROR_OUTCOME_UNKNOWN;
             shared->upgrades--;
         }
         return code;
@@ -449,11 +456,7 @@ public:
     /// CORERING_ERROR_NOT_HELD once the engine has removed the hold.
     result<released> try_unlock() {
         released left{};
-        stop_renewal();
-        const auto raw = options_.raw();
-        const status code = corering_lock_release(std::exchange(db_, nullptr), &session_, name_->data(), name_->size(),
-                                                  token(), &raw, &left.count, &left.expired);
-        note_release(code);
+        const status code = release(left);
         if (code < 0) {
             return failure::last(code);
         }
@@ -526,11 +529,31 @@ private:
 
     void release_quietly() noexcept {
         if (db_ != nullptr && process_ == detail::process_id()) {
-            stop_renewal();
-            const auto raw = options_.raw();
-            note_release(corering_lock_release(db_, &session_, name_->data(), name_->size(), token(), &raw,
-                                               nullptr, nullptr));
+            released left{};
+            (void)release(left);
         }
+    }
+
+    /* Zero, which is whatever the session holds, if the token is in doubt and the session has no later hold. */
+    std::uint64_t release_token() const noexcept {
+        const bool is_in_doubt = tenure_->unknown_upgrades != 0 && !share_lost_ && is_renewed();
+        return is_in_doubt && !renewals_->is_superseded(*name_, token()) ? 0 : token();
+    }
+
+    status release(released &left) noexcept {
+        const std::uint64_t own = release_token();
+        stop_renewal();
+        corering_db *const db = std::exchange(db_, nullptr);
+        const auto raw = options_.raw();
+        const status code = corering_lock_release(db, &session_, name_->data(), name_->size(), own, &raw, &left.count, &left.expired);
+        note_release(code);
+        // The last object also releases what unknown upgrades have added.
+        if (code >= 0 && own == 0 && is_renewed() && !renewals_->has_objects(*name_)) {
+            for (auto surplus = std::min(left.count, tenure_->unknown_upgrades.load()); surplus != 0; surplus--) {
+                (void)corering_lock_release(db, &session_, name_->data(), name_->size(), 0, &raw, &left.count, nullptr);
+            }
+        }
+        return code;
     }
 
     void note_release(status code) noexcept {

@@ -113,7 +113,7 @@ public:
         }
         const auto raw = held.options_.raw();
         const status code = corering_queue_release(raw_.get(), &held.session_, held.name().data(), held.name().size(),
-                                                   held.token(), &raw, user_data);
+                                                   held.release_token(), &raw, user_data);
         if (code >= 0) {
             held.stop_renewal();
             held.db_ = nullptr;

@@ -5,6 +5,7 @@
 #include <chrono>
 #include <string_view>
 #include <thread>
+#include <utility>
 
 /* Faults of a connection, injected between corering.hpp and the library. */
 namespace faults {
@@ -28,9 +29,18 @@ corering_status lock_renew(corering_db *db, const corering_session *session, con
     return corering_lock_renew(db, session, name, name_len, token, current);
 }
 
+bool loses_next_grant = false;
+
+corering_status lock_acquire(corering_db *db, const corering_session *session, const void *name, std::size_t name_len,
+                             const corering_lock_options *options, corering_grant *grant) {
+    const corering_status code = corering_lock_acquire(db, session, name, name_len, options, grant);
+    return std::exchange(loses_next_grant, false) ? CORERING_ERROR_OUTCOME_UNKNOWN : code;
+}
+
 } // namespace faults
 
 #define corering_set_deadline faults::set_deadline
+#define corering_lock_acquire faults::lock_acquire
 #define corering_lock_renew faults::lock_renew
 #include <corering.hpp>
 
@@ -333,6 +343,16 @@ void all_objects_of_a_hold_follow_an_upgrade(corering::db &db) {
     CHECK(expired.token() < again.token());
 }
 
+void a_lock_is_released_after_an_upgrade_with_an_unknown_outcome(corering::db &db) {
+    auto own = db.new_session();
+    auto outer = own.acquire("unknown", corering::lock_options::shared());
+    auto inner = own.acquire("unknown", corering::lock_options::shared());
+    faults::loses_next_grant = true;
+    CHECK(refused([&] { inner.upgrade(); }) == CORERING_ERROR_OUTCOME_UNKNOWN);
+    CHECK(inner.try_unlock() && !db.lock_info("unknown").empty());
+    CHECK(outer.unlock().count == 0 && db.lock_info("unknown").empty());
+}
+
 } // namespace
 
 int main(int argc, char **argv) {
@@ -353,6 +373,7 @@ int main(int argc, char **argv) {
     unanswered_renewals_let_no_other_lock_expire(db);
     a_lock_is_lost_when_its_lease_ends(db);
     all_objects_of_a_hold_follow_an_upgrade(db);
+    a_lock_is_released_after_an_upgrade_with_an_unknown_outcome(db);
     if (backend_is("directory")) {
         a_session_that_is_resumed_without_its_ttl(db);
         a_transient_session_that_is_detached(dir + "/transient", small);

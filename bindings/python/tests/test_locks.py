@@ -16,10 +16,13 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import corering
 import pytest
 from corering import aio, keeping, recipes
+from corering._native import ffi, lib
+from corering.errors import error
 
 from .backends import until
 from .conftest import SMALL
@@ -834,3 +837,38 @@ def test_a_lease_that_was_extended_is_not_reported_as_lost(db: corering.Database
     with db.lock("unlimited"), db.lock("unlimited", lease=0.001) as inner:
         time.sleep(0.002)
         assert inner.lost is None
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("outcome", ["not applied", "applied", "undone", "superseded"])
+def test_a_lock_is_released_after_an_upgrade_with_an_unknown_outcome(
+    db: corering.Database, monkeypatch: pytest.MonkeyPatch, outcome: str, is_async: bool
+) -> None:
+    def lose_reply(name: bytes, options: Any, _: Any) -> None:
+        monkeypatch.undo()
+        grant = ffi.new("corering_grant *")
+        if outcome != "not applied":
+            session._await_grant(name, options, grant)
+        for _ in range({"undone": 1, "superseded": 2}.get(outcome, 0)):
+            session._release_grant(name, grant.token)
+        raise error(lib.CORERING_ERROR_OUTCOME_UNKNOWN, "no reply")
+
+    def upgrade(lock: corering.Lock) -> None:
+        monkeypatch.setattr(session, "_await_grant", lose_reply)
+        with pytest.raises(corering.OutcomeUnknownError):
+            lock.upgrade()
+        assert outcome != "superseded" or later.acquire()
+
+    async def main() -> None:
+        async with aio.AsyncDatabase(db) as adb, adb.lock("l", mode="shared", session=session) as lock:
+            await asyncio.to_thread(upgrade, lock)
+
+    with db.session() as session:
+        later = session.lock("l")
+        with pytest.raises(corering.WrongTokenError) if outcome == "superseded" else contextlib.nullcontext():
+            if is_async:
+                asyncio.run(main())
+            else:
+                with session.lock("l", mode="shared") as lock:
+                    upgrade(lock)
+        assert len(db.lock_info("l")) == later.held

@@ -698,6 +698,7 @@ class AsyncDatabase(Completions):
             if (late := await outcome).error is None:
                 upgrade.granted(late.version, late.integer)
                 await undo(late.version)
+            upgrade.failed(late.error)
 
         def send(at: int) -> int:
             return int(lib.corering_queue_acquire(self._queue, session._key, name, len(name), options, at))
@@ -728,10 +729,11 @@ class AsyncDatabase(Completions):
         session, name = hold.session, lock.name
 
         def send(at: int) -> int:
-            return int(lib.corering_queue_release(self._queue, session._key, name, len(name), hold.token, lock._options, at))
+            return int(lib.corering_queue_release(self._queue, session._key, name, len(name), hold.release_token(), lock._options, at))
 
         try:
-            await self._submit(send)
+            for _ in range(hold.surplus((await self._submit(send)).integer)):
+                await self._clean_up(lambda: session._release_grant(name, 0))
         except NotHeldError:
             if not lock._may_have_expired(hold):
                 raise
@@ -742,7 +744,7 @@ class AsyncDatabase(Completions):
             if self._db.closed:
                 raise
             # Only the queue is closed. The session lives on, and must not keep the lock.
-            await self._clean_up(lambda: session._release_grant(name, hold.token))
+            await self._clean_up(lambda: session._release_grant(name, hold.release_token()))
 
     async def next_loss(self, session: Session) -> Loss:
         """Like `Session.next_loss`, but waits without a thread: `await db.next_loss(lock.session)`.

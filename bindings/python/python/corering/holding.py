@@ -7,7 +7,7 @@ import time
 import weakref
 from typing import TYPE_CHECKING, Callable, Optional
 
-from .errors import Error
+from .errors import Error, OutcomeUnknownError
 from .greenlets import new_local
 
 if TYPE_CHECKING:
@@ -17,11 +17,13 @@ if TYPE_CHECKING:
 class Tenure:
     """What the `Hold`s have in common that the engine counts as one reentrant hold."""
 
-    __slots__ = ("lease", "restarted_at")
+    __slots__ = ("lease", "restarted_at", "unknown_upgrades")
 
     def __init__(self) -> None:
         #: The longest lease that was requested, in seconds. Infinite after a request without one.
         self.lease = 0.0
+        #: Each may have replaced the token, and added to the engine's hold count.
+        self.unknown_upgrades = 0
         self.restart()
 
     def restart(self) -> None:
@@ -55,6 +57,16 @@ class Hold:
         self.is_superseded = False
         self.lost: Optional[Error] = None
 
+    def release_token(self) -> int:
+        """Zero, which is whatever the session holds, if the token is in doubt and the session has no later hold."""
+        if not self.tenure.unknown_upgrades or self.is_superseded:
+            return self.token
+        return self.token if any(other.token > self.token for other in self.session._holds_on(self.name)) else 0
+
+    def surplus(self, left: int) -> int:
+        """How much of the engine's hold count `left` after a release is due to unknown upgrades, once no object holds the lock."""
+        return min(left, self.tenure.unknown_upgrades) if self.tenure.unknown_upgrades and not self.session._holds_on(self.name) else 0
+
 
 #: The holds of the open `with` blocks, by thread and lock name.
 Blocks = dict[tuple[int, bytes], list[Hold]]
@@ -81,7 +93,13 @@ class Upgrade:
                 hold.is_superseded = True
                 hold.session._forget_hold(hold.name, hold)
 
-    def __exit__(self, *_: object) -> None:
+    def failed(self, cause: object) -> None:
+        if isinstance(cause, OutcomeUnknownError):
+            for tenure in {hold.tenure for hold in self.holds}:
+                tenure.unknown_upgrades += 1
+
+    def __exit__(self, _: object, cause: object, __: object) -> None:
+        self.failed(cause)
         for hold in self.holds:
             hold.upgrading = False
 

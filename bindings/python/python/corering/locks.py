@@ -614,7 +614,9 @@ class Lock:
             session, name = hold.session, self.name
             if session.is_inherited:
                 raise error(lib.CORERING_ERROR_FORKED, "the lock is held by the parent process")
-            check(lib.corering_lock_release(session._db, session._key, name, len(name), hold.token, self._options, left, expired))
+            check(lib.corering_lock_release(session._db, session._key, name, len(name), hold.release_token(), self._options, left, expired))
+            for _ in range(hold.surplus(left[0])):
+                session._release_grant(name, 0)
         except NotHeldError:
             if hold is None or not self._may_have_expired(hold):
                 raise
@@ -632,7 +634,7 @@ class Lock:
                     self._settle_hold(hold)
                 # Repeating the final release is harmless.
                 if left[0] == _NOT_CALLED or (is_last and left[0] == 0):
-                    hold.session._release_grant(self.name, hold.token)
+                    hold.session._release_grant(self.name, hold.release_token())
             raise
         finally:
             if hold is not None and not hold.session.is_inherited:
