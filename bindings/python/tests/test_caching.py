@@ -433,3 +433,44 @@ def test_memoize_warns_of_two_closures_with_one_name(db: corering.Database, fact
         calls.pop()
     with pytest.warns(RuntimeWarning, match="a different closure of that name; pass name="):
         define(factors[1])
+
+
+@pytest.mark.parametrize("timeout", [None, 0])
+def test_an_interrupt_at_any_call_before_the_load_ends_the_lease(db: corering.Database, timeout: Any) -> None:
+    cache, left = db.cache(1), 0
+
+    def interrupt(frame: Any, event: str, _: object) -> None:
+        nonlocal left
+        if event in ("call", "c_return") and frame.f_globals["__name__"].startswith("corering") and (left := left - 1) == 0:
+            raise KeyboardInterrupt
+
+    def load() -> bytes:
+        sys.setprofile(None)
+        return b"loaded"
+
+    for step in itertools.count(1):
+        key, left = b"%d" % step, step
+        with contextlib.suppress(KeyboardInterrupt):
+            sys.setprofile(interrupt)
+            cache.get_or_load(key, load, lease=600, timeout=timeout)
+            break
+        assert cache.lookup(key, timeout=0).state == "load", step
+
+
+def test_an_interrupt_after_the_lookup_of_a_task_ends_the_lease(db: corering.Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Interrupt(BaseException):
+        pass
+
+    async def interrupted(*arguments: Any) -> None:
+        monkeypatch.undo()
+        await corering.calls._run_once(*arguments)
+        raise Interrupt
+
+    async def main() -> None:
+        async with aio.AsyncDatabase(db) as adb:
+            monkeypatch.setattr(corering.calls, "_run_once", interrupted)
+            with pytest.raises(Interrupt):
+                await adb.cache(1).get_or_load(b"k", bytes, lease=600)
+
+    asyncio.run(main())
+    assert db.cache(1).lookup(b"k", timeout=0).state == "load"

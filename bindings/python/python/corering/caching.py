@@ -1,12 +1,13 @@
 """Caches: size limits, and refills under a lease (docs/cache.md).
 
-Guards: a load that fails, is cancelled or cannot be stored releases its lease.
+Guards: a load that fails, is cancelled, is interrupted or cannot be stored releases its lease.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import pickle
 from collections.abc import Awaitable, Iterator
 from contextvars import ContextVar
@@ -15,7 +16,21 @@ from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union
 from . import cache_types
 from ._native import lib
 from .cache_types import POLICIES, CacheStats, KeyAccess, Lookup
-from .calls import Call, Service, awaitable, blocking, deferred, flag, give_back, give_back_async, nothing, optional_ms, pause_ms
+from .calls import (
+    Call,
+    Service,
+    awaitable,
+    blocking,
+    deferred,
+    flag,
+    give_back,
+    give_back_async,
+    nothing,
+    optional_ms,
+    pause_ms,
+    run,
+    run_async,
+)
 from .errors import Error, error
 from .memoizing import Memoizer, Serializer
 from .messages import logger
@@ -89,6 +104,17 @@ class _Cache(Service):
         call = self._call(lib.CORERING_CACHE_LOOKUP, cache_types.lookup, key=as_bytes(key), **times)
         call.undo = lambda found: [self._abandon(key, found.token)] if found.state == "load" else []
         return call
+
+    @staticmethod
+    def _noting_lease(lookup: Call[Lookup], unused: list[Call[Any]]) -> Call[Lookup]:
+        """Adds the call that ends the lease to `unused` before the lookup returns, since a signal handler may raise in between."""
+
+        def decode(reply: Any) -> Lookup:
+            found = lookup.decode(reply)
+            unused[:] = lookup.undo(found)
+            return found
+
+        return dataclasses.replace(lookup, decode=decode)
 
     def _fill(self, key: BytesLike, token: int, value: Buffer, *, ttl: Optional[Span] = None, stale: Span = 0) -> Call[bool]:
         """Stores a loaded value. Returns false instead if the key was written or invalidated since the lookup."""
@@ -185,13 +211,14 @@ class Cache(_Cache):
             return value
         optional_ms(ttl, "ttl")
         is_nested = timeout is None and self._is_loading(key)
-        found = self.lookup(key, stale=stale, lease=lease, timeout=0 if is_nested else timeout)
-        if is_nested and found.state == "busy":
-            return as_value(finished(load()))
-        if found.state != "load":
-            return _value_of(found)
-        unused = [self._abandon(key, found.token)]
+        lookup = self._lookup(key, stale=stale, lease=lease, timeout=0 if is_nested else timeout)
+        unused: list[Call[Any]] = []
         try:
+            found = run(self._db, self._noting_lease(lookup, unused))
+            if is_nested and found.state == "busy":
+                return as_value(finished(load()))
+            if found.state != "load":
+                return _value_of(found)
             with self._loading(key):
                 value = as_value(finished(load()))
             try:
@@ -201,7 +228,8 @@ class Cache(_Cache):
                 logger.warning(_NOT_STORED, cause)
             return value
         finally:
-            give_back(self._db, unused)
+            if unused:
+                give_back(self._db, unused)
 
     def clear(self, prefix: BytesLike = b"") -> None:
         """Atomically invalidates all keys of the keyspace, or those with `prefix`."""
@@ -235,13 +263,14 @@ class AsyncCache(_Cache):
             return value
         optional_ms(ttl, "ttl")
         is_nested = timeout is None and self._is_loading(key)
-        found = await self.lookup(key, stale=stale, lease=lease, timeout=0 if is_nested else timeout)
-        if is_nested and found.state == "busy":
-            return as_value(await awaited(load()))
-        if found.state != "load":
-            return _value_of(found)
-        unused = [self._abandon(key, found.token)]
+        lookup = self._lookup(key, stale=stale, lease=lease, timeout=0 if is_nested else timeout)
+        unused: list[Call[Any]] = []
         try:
+            found = await run_async(self._queue, self._noting_lease(lookup, unused))
+            if is_nested and found.state == "busy":
+                return as_value(await awaited(load()))
+            if found.state != "load":
+                return _value_of(found)
             with self._loading(key):
                 value = as_value(await awaited(load()))
             try:

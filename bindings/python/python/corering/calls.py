@@ -129,6 +129,10 @@ def run(db: Database, call: Call[T]) -> T:
     try:
         db._check(getattr(lib, f"corering_{call.service}_call")(db._db, call.to_c(kept), reply))
         return call.decode(reply)
+    except BaseException as cause:
+        if reply.token and not isinstance(cause, Error):
+            give_back(db, call.undo(call.decode(reply)))
+        raise
     finally:
         lib.corering_reply_free(reply)
 
@@ -138,13 +142,17 @@ def _run_interruptibly(db: Database, call: Call[T]) -> T:
     try:
         check(call.submit(queue.raw, 0))
         queue.wait(None)
+        # Decoded while the queue owns the reply, so that the handler below can still take it.
+        raw = queue.result[0]
+        found = [call.decode(ffi.cast("corering_reply *", raw.value.data))] if raw.status >= 0 else []
     except BaseException:
         with contextlib.suppress(Error):
             queue.cancel()
             if queue.count[0]:
                 give_back(db, call.undo(call.finish(db._home._take_result(queue))))
         raise
-    return call.finish(db._home._take_result(queue))
+    done = db._home._take_result(queue)
+    return found[0] if found else call.finish(done)
 
 
 @cleans_up
