@@ -249,8 +249,8 @@ public:
     double_barrier(db &database, session &own, const std::string &name, std::size_t parties)
         : db_(database), session_(own), prefix_(name + "/party/"), parties_(parties) {}
 
-    /// Waits until all participants have entered. Returns false on timeout. A participant that
-    /// times out just as the last one arrives may have been counted. Throws if the session ends.
+    /// Waits until all participants have entered. Returns false on timeout, and has then not been
+    /// counted. Throws if the session ends.
     bool enter(std::optional<milliseconds> wait = std::nullopt) {
         const auto until = deadline(wait);
         if (mirror_) {
@@ -261,21 +261,26 @@ public:
             name_ = random_name();
         }
         mirror seen(db_, prefix_, false);
+        bool is_late = false;
         for (std::optional<time> recheck_at;;) {
             const bool is_missing = seen.entries().count(prefix_ + name_) == 0;
             if (!recheck_at || (is_missing && std::chrono::steady_clock::now() >= *recheck_at)) {
                 db_.put(prefix_ + name_, "", ephemeral(session_));
                 recheck_at = deadline(recheck);
             }
-            round_ = is_missing ? std::string() : find_round(seen);
+            round_ = listed_round(seen.entries());
+            if (round_.empty() && (is_late || !new_round(seen.entries()).empty())) {
+                round_ = db_.transact([&](transaction &tx) { return decide(tx, is_late); });
+            }
             if (!round_.empty()) {
                 break;
             }
-            if (!seen.next(std::min(left(wait, until).value_or(recheck), recheck)) && wait &&
-                std::chrono::steady_clock::now() >= until) {
-                withdraw();
+            if (is_late) {
+                name_.clear();
                 return false;
             }
+            is_late = !seen.next(std::min(left(wait, until).value_or(recheck), recheck)) && wait &&
+                      std::chrono::steady_clock::now() >= until;
         }
         db_.put(prefix_ + name_, inside_mark + round_, ephemeral(session_));
         has_left_ = is_new_ = false;
@@ -337,24 +342,63 @@ private:
         name_.clear();
         mirror_.reset();
     }
-    /// The participants with which this one may pass, separated by spaces, or none.
-    std::string find_round(const mirror &seen) const {
-        std::string present;
-        std::size_t count = 0;
-        for (const auto &one : seen.entries()) {
+    /// Returns the round, or none. Rounds begin and participants withdraw only here, so none is counted and gives up too.
+    std::string decide(transaction &tx, bool withdraws) const {
+        range over;
+        over.prefix = prefix_;
+        std::map<std::string, std::string> entries;
+        for (const entry &one : tx.scan(over)) {
+            if (std::string_view(one.key).find('/', prefix_.size()) == std::string_view::npos) {
+                entries.emplace(std::string(one.key), std::string(one.value));
+            }
+        }
+        std::string found = listed_round(entries);
+        if (!found.empty()) {
+            return found;
+        }
+        found = new_round(entries);
+        if (!found.empty()) {
+            tx.put(prefix_ + name_, inside_mark + found, ephemeral(session_));
+        } else if (withdraws) {
+            tx.erase(prefix_ + name_);
+        }
+        return found;
+    }
+    /// The round in which this participant was counted, as names separated by spaces, or none.
+    std::string listed_round(const std::map<std::string, std::string> &entries) const {
+        for (const auto &one : entries) {
             if (one.second.find(name_) != std::string::npos) {
                 return one.second.substr(1);
             }
+        }
+        return {};
+    }
+    /// The participants with which this one may begin a round, or none.
+    std::string new_round(const std::map<std::string, std::string> &entries) const {
+        std::string present;
+        std::size_t count = 0;
+        for (const auto &one : entries) {
             if (one.second.empty() || (is_new_ && one.second[0] == inside_mark)) {
                 present += (count++ == 0 ? "" : " ") + one.first.substr(prefix_.size());
             }
         }
-        return count >= parties_ ? present : std::string();
+        return count >= parties_ && present.find(name_) != std::string::npos ? present : std::string();
     }
     bool has_participants() const {
         for (const auto &one : mirror_->entries()) {
             if (one.second[0] != left_mark && round_.find(one.first.substr(prefix_.size())) != std::string::npos) {
                 return true;
+            }
+        }
+        // The mirror can lag behind the transaction that began the round.
+        for (std::size_t at = 0, end = 0; at < round_.size(); at = end + 1) {
+            end = std::min(round_.find(' ', at), round_.size());
+            const std::string key = prefix_ + round_.substr(at, end - at);
+            if (mirror_->entries().count(key) == 0) {
+                const auto mark = db_.get(key);
+                if (mark && mark->str()[0] != left_mark) {
+                    return true;
+                }
             }
         }
         return false;

@@ -3,6 +3,7 @@
 
 #include <atomic>
 #include <chrono>
+#include <functional>
 #include <string_view>
 #include <thread>
 #include <utility>
@@ -37,10 +38,22 @@ corering_status lock_acquire(corering_db *db, const corering_session *session, c
     return std::exchange(loses_next_grant, false) ? CORERING_ERROR_OUTCOME_UNKNOWN : code;
 }
 
+std::function<void()> instead_of_next_event;
+
+template <class... Arguments>
+corering_status watch_next(Arguments... arguments) {
+    if (const auto meanwhile = std::exchange(instead_of_next_event, nullptr)) {
+        meanwhile();
+        return CORERING_END;
+    }
+    return corering_watch_next(arguments...);
+}
+
 } // namespace faults
 
 #define corering_set_deadline faults::set_deadline
 #define corering_lock_acquire faults::lock_acquire
+#define corering_watch_next faults::watch_next
 #define corering_lock_renew faults::lock_renew
 #include <corering.hpp>
 
@@ -353,6 +366,14 @@ void a_lock_is_released_after_an_upgrade_with_an_unknown_outcome(corering::db &d
     CHECK(outer.unlock().count == 0 && db.lock_info("unknown").empty());
 }
 
+void a_participant_that_was_counted_does_not_time_out(corering::db &db) {
+    auto own = db.new_session();
+    corering::double_barrier first(db, own, "counted", 2), last(db, own, "counted", 2);
+    faults::instead_of_next_event = [&] { CHECK(last.enter(60s)); };
+    CHECK(first.enter(0ms));
+    CHECK(!first.leave(0ms) && last.leave(60s) && first.leave(60s));
+}
+
 } // namespace
 
 int main(int argc, char **argv) {
@@ -374,6 +395,7 @@ int main(int argc, char **argv) {
     a_lock_is_lost_when_its_lease_ends(db);
     all_objects_of_a_hold_follow_an_upgrade(db);
     a_lock_is_released_after_an_upgrade_with_an_unknown_outcome(db);
+    a_participant_that_was_counted_does_not_time_out(db);
     if (backend_is("directory")) {
         a_session_that_is_resumed_without_its_ttl(db);
         a_transient_session_that_is_detached(dir + "/transient", small);

@@ -371,3 +371,30 @@ def test_an_expiry_that_was_shortened_between_two_watches_is_reported(db: coreri
     with db.watch(key=b"k", since=version) as watch:
         event = watch.next(timeout=20)
         assert event and event.changes[0].value is None
+
+
+def test_a_participant_that_was_counted_does_not_time_out(db: corering.Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    def last_arrives(_: recipes.Mirror, timeout: float) -> bool:
+        monkeypatch.undo()
+        assert last.enter(60)
+        time.sleep(timeout)
+        return False
+
+    with db.session() as session:
+        first, last = (recipes.DoubleBarrier(db, session, "b", 2) for _ in range(2))
+        monkeypatch.setattr(recipes.Mirror, "next", last_arrives)
+        assert first.enter(1)
+        assert not first.leave(0) and last.leave(60) and first.leave(60)
+
+
+def test_a_participant_that_has_withdrawn_is_not_counted(db: corering.Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    def withdraw_unseen(mirror: recipes.Mirror, timeout: float) -> bool:
+        monkeypatch.undo()
+        db.delete(b"b/party/other")
+        return mirror.next(timeout)
+
+    with db.session() as session:
+        db.put(b"b/party/other", b"")
+        monkeypatch.setattr(recipes.Mirror, "next", withdraw_unseen)
+        assert not recipes.DoubleBarrier(db, session, "b", 2).enter(1)
+        assert list(db.scan(prefix=b"b/")) == []

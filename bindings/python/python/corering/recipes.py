@@ -9,6 +9,7 @@ change.
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import os
 import time
@@ -21,6 +22,7 @@ from .errors import CompactedError, DeniedError, DisconnectedError, Error, Lagge
 from .locks import Lock, Session, lock_name
 from .settings import BytesLike, as_bytes
 from .snapshot import Snapshot
+from .transactions import Transaction
 from .watching import Event
 
 #: A snapshot of several groups has a version below this.
@@ -243,9 +245,8 @@ class DoubleBarrier:
         self._is_new = True
 
     def enter(self, timeout: Optional[float] = None) -> bool:
-        """Waits until all participants have entered. Returns false on timeout. A participant that
-        times out just as the last one arrives may have been counted. Raises `NoSessionError` if the
-        session ends.
+        """Waits until all participants have entered. Returns false on timeout, and has then not been
+        counted. Raises `NoSessionError` if the session ends.
         """
         end = math.inf if timeout is None else time.monotonic() + timeout
         if self._mirror is not None:
@@ -260,12 +261,14 @@ class DoubleBarrier:
                 if recheck_at == -math.inf or (is_missing and time.monotonic() >= recheck_at):
                     self._db.put(own_key, b"", session=self._session)
                     recheck_at = time.monotonic() + self._RECHECK
-                self._round, self._has_left = [] if is_missing else self._find_round(mirror), False
+                self._round, self._has_left = self._listed_round(mirror.entries), False
+                left = end - time.monotonic()
+                if not self._round and (left <= 0 or self._new_round(mirror.entries)):
+                    self._round = self._db.transact(functools.partial(self._decide, withdraws=left <= 0))
                 if self._round:
                     break
-                left = end - time.monotonic()
                 if left <= 0:
-                    self._withdraw()
+                    self._name = b""
                     return False
                 mirror.next(min(left, self._RECHECK))
             self._mark(self._INSIDE)
@@ -302,14 +305,27 @@ class DoubleBarrier:
     def _mark(self, mark: bytes) -> None:
         self._db.put(self._prefix + self._name, mark + b" ".join(self._round), session=self._session)
 
-    def _find_round(self, mirror: Mirror) -> list[bytes]:
-        """The participants with which this one may pass, or none."""
-        for listed in mirror.entries.values():
-            if self._name in listed:
-                return listed[1:].split()
+    def _decide(self, tx: Transaction, *, withdraws: bool) -> list[bytes]:
+        """Returns the round, or none. Rounds begin and participants withdraw only here, so none is counted and gives up too."""
+        own_key = self._prefix + self._name
+        entries = {key: listed for key, listed in tx.scan(prefix=self._prefix) if not _is_nested(self._prefix, key)}
+        if found := self._listed_round(entries):
+            return found
+        if found := self._new_round(entries):
+            tx.put(own_key, self._INSIDE + b" ".join(found), session=self._session)
+        elif withdraws:
+            tx.delete(own_key)
+        return found
+
+    def _listed_round(self, entries: dict[bytes, bytes]) -> list[bytes]:
+        """The round in which this participant was counted, or none."""
+        return next((listed[1:].split() for listed in entries.values() if self._name in listed), [])
+
+    def _new_round(self, entries: dict[bytes, bytes]) -> list[bytes]:
+        """The participants with which this one may begin a round, or none."""
         counted = (b"", self._INSIDE) if self._is_new else (b"",)
-        present = [key[len(self._prefix) :] for key, listed in mirror.entries.items() if listed[:1] in counted]
-        return present if len(present) >= self._parties else []
+        present = [key[len(self._prefix) :] for key, listed in entries.items() if listed[:1] in counted]
+        return present if self._name in present and len(present) >= self._parties else []
 
     def _withdraw(self) -> None:
         self._db.delete(self._prefix + self._name)
