@@ -250,7 +250,7 @@ public:
         : db_(database), session_(own), prefix_(name + "/party/"), parties_(parties) {}
 
     /// Waits until all participants have entered. Returns false on timeout, and has then not been
-    /// counted. Throws if the session ends.
+    /// counted, provided that the users may run transactions. Throws if the session ends.
     bool enter(std::optional<milliseconds> wait = std::nullopt) {
         const auto until = deadline(wait);
         if (mirror_) {
@@ -270,7 +270,7 @@ public:
             }
             round_ = listed_round(seen.entries());
             if (round_.empty() && (is_late || !new_round(seen.entries()).empty())) {
-                round_ = db_.transact([&](transaction &tx) { return decide(tx, is_late); });
+                round_ = settle(seen, is_late);
             }
             if (!round_.empty()) {
                 break;
@@ -341,6 +341,20 @@ private:
         db_.erase(prefix_ + name_);
         name_.clear();
         mirror_.reset();
+    }
+    std::string settle(const mirror &seen, bool withdraws) const {
+        try {
+            return db_.transact([&](transaction &tx) { return decide(tx, withdraws); });
+        } catch (const error &failed) {
+            if (failed.code() != CORERING_ERROR_DENIED) {
+                throw;
+            }
+        }
+        std::string found = new_round(seen.entries());
+        if (found.empty()) {
+            db_.erase(prefix_ + name_);
+        }
+        return found;
     }
     /// Returns the round, or none. Rounds begin and participants withdraw only here, so none is counted and gives up too.
     std::string decide(transaction &tx, bool withdraws) const {

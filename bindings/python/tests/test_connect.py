@@ -20,7 +20,7 @@ import corering
 import corering.aio
 import pytest
 from corering._native import ffi, lib
-from corering.recipes import Group, Mirror, Registry
+from corering.recipes import DoubleBarrier, Group, Mirror, Registry
 
 from .backends import Server, cluster, free_port, grown, tool, until
 
@@ -71,6 +71,13 @@ def test_a_login_comes_from_the_options_the_url_or_the_environment(server: Serve
     corering.connect(f"corering://ann:wrong@{server.address}", password="p@ss").close()
     monkeypatch.setenv("CORERING_CLIENT_PASSWORD", "other")
     corering.connect(server.url).close()
+
+
+def test_a_double_barrier_works_without_the_right_to_transactions(server: Server) -> None:
+    server.command("ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-tx.commit")
+    with corering.connect(server.url, user="app", password="pw") as db, db.session() as session:
+        assert not DoubleBarrier(db, session, "two", 2).enter(0.05) and len(db) == 0
+        assert DoubleBarrier(db, session, "one", 1).enter(60)
 
 
 def test_calls_need_the_permissions_of_their_commands(server: Server) -> None:

@@ -246,7 +246,7 @@ class DoubleBarrier:
 
     def enter(self, timeout: Optional[float] = None) -> bool:
         """Waits until all participants have entered. Returns false on timeout, and has then not been
-        counted. Raises `NoSessionError` if the session ends.
+        counted, provided that the users may run transactions. Raises `NoSessionError` if the session ends.
         """
         end = math.inf if timeout is None else time.monotonic() + timeout
         if self._mirror is not None:
@@ -264,7 +264,7 @@ class DoubleBarrier:
                 self._round, self._has_left = self._listed_round(mirror.entries), False
                 left = end - time.monotonic()
                 if not self._round and (left <= 0 or self._new_round(mirror.entries)):
-                    self._round = self._db.transact(functools.partial(self._decide, withdraws=left <= 0))
+                    self._round = self._settle(mirror, withdraws=left <= 0)
                 if self._round:
                     break
                 if left <= 0:
@@ -304,6 +304,14 @@ class DoubleBarrier:
 
     def _mark(self, mark: bytes) -> None:
         self._db.put(self._prefix + self._name, mark + b" ".join(self._round), session=self._session)
+
+    def _settle(self, mirror: Mirror, *, withdraws: bool) -> list[bytes]:
+        try:
+            return self._db.transact(functools.partial(self._decide, withdraws=withdraws))
+        except DeniedError:
+            if not (found := self._new_round(mirror.entries)):
+                self._db.delete(self._prefix + self._name)
+            return found
 
     def _decide(self, tx: Transaction, *, withdraws: bool) -> list[bytes]:
         """Returns the round, or none. Rounds begin and participants withdraw only here, so none is counted and gives up too."""
