@@ -75,7 +75,7 @@ impl Groups {
 
     /// Divides the free space among this node's replicas. Returns what they have not reserved.
     pub(crate) fn share_disk(&self) -> u64 {
-        let replicas = Vec::from_iter(self.hosted.lock().values().filter_map(|hosted| hosted.replica.clone()));
+        let replicas = self.data_replicas();
         replicas.iter().for_each(|replica| replica.monitor.share_disk(replicas.len()));
         self.root.monitor.spare_bytes(&self.config.raft, replicas.len())
     }

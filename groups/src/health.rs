@@ -67,13 +67,13 @@ impl Groups {
 
     /// Whether the flushes of a group that this node leads keep failing.
     pub fn cannot_flush(&self) -> bool {
-        self.data_replicas().iter().chain([&self.root]).any(|it| it.monitor.cannot_flush())
+        self.replicas().iter().any(|it| it.monitor.cannot_flush())
     }
 
     /// The nodes whose voters are still applying their logs, in the groups that this node leads.
     pub fn lagging_voters(&self) -> Vec<NodeId> {
         let mut nodes = Vec::new();
-        for replica in self.data_replicas().iter().chain([&self.root]).filter(|it| it.leader().is_some()) {
+        for replica in self.replicas().iter().filter(|it| it.leader().is_some()) {
             let status = replica.raft.status();
             let lagging = replica.monitor.lagging(&status);
             let followers = status.members.iter().filter(|it| it.is_voter && it.id != status.id);

@@ -184,7 +184,7 @@ impl Groups {
     }
 
     /// The running replicas on this node, including the root group's.
-    pub(crate) fn replicas(&self) -> Vec<Arc<LocalReplica>> {
+    pub fn replicas(&self) -> Vec<Arc<LocalReplica>> {
         self.hosted.lock().values().flat_map(|hosted| &hosted.replica).chain([&self.root]).cloned().collect()
     }
 

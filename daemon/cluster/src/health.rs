@@ -124,9 +124,7 @@ pub(super) fn nodes_where(node: &Node, holds: impl Fn(PeerState) -> bool) -> Vec
 
 /// This node may be among them.
 pub(super) fn nodes_shutting_down(node: &Node) -> Vec<NodeId> {
-    let mut all = nodes_where(node, |peer| peer.is_shutting_down && peer.unreachable.is_none());
-    all.extend(node.groups.own_node().filter(|_| node.is_shutting_down.load(Ordering::Relaxed)));
-    all
+    running_nodes(node, node.is_shutting_down.load(Ordering::Relaxed), |peer| peer.is_shutting_down)
 }
 
 /// The replicas of data groups that have a damaged table.

@@ -243,7 +243,7 @@ pub(crate) fn publish_drains(node: &Node) {
     let drained = members.iter().filter(|member| is_drained(member)).map(|member| member.node);
     let mut stopping = Vec::from_iter(drained.filter(|it| !has_replicas_to_move(groups, &groups.view(), *it)));
     stopping.extend(health::nodes_shutting_down(node));
-    groups.data_replicas().iter().chain([&node.root]).for_each(|replica| replica.monitor.note_stopping(&stopping));
+    groups.replicas().iter().for_each(|replica| replica.monitor.note_stopping(&stopping));
 }
 
 /// Drains a node in the root group, then waits until the others have taken over all that they can.

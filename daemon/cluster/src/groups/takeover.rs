@@ -11,9 +11,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use corering_engine::Error;
 use corering_engine::raft::store::RaftStore;
 use corering_engine::raft::{Member, RaftGroup as _, Term};
-use corering_engine::replication::TERM_GAP;
+use corering_engine::replication::{TERM_GAP, is_half_done};
 use corering_engine::runtime::Host;
-use corering_groups::{GroupId, LocalReplica};
+use corering_groups::GroupId;
 use serde_json::{Value, json};
 
 use super::recovery::stored_replicas;
@@ -32,10 +32,6 @@ type Takeover = (u16, u64, Vec<u16>);
 fn takeover(group: GroupId, term: Term, members: &[Member]) -> Option<Takeover> {
     let voters = members.iter().filter(|member| member.is_voter).map(|member| member.node.0);
     (term.0 >= TERM_GAP).then(|| (group.0, term.0, voters.collect()))
-}
-
-fn replicas(node: &Node) -> impl Iterator<Item = Arc<LocalReplica>> {
-    node.groups.data_replicas().into_iter().chain([Arc::clone(&node.root)])
 }
 
 /// This node's replicas whose terms have jumped.
@@ -59,7 +55,7 @@ impl Takeovers {
 
     fn current(&self) -> Vec<Takeover> {
         let mut all = self.at_start.clone();
-        for replica in self.node.get().and_then(Weak::upgrade).iter().flat_map(|node| replicas(node)) {
+        for replica in self.node.get().and_then(Weak::upgrade).iter().flat_map(|node| node.groups.replicas()) {
             let status = replica.raft.status();
             all.retain(|(group, ..)| *group != replica.group.0);
             all.extend(takeover(replica.group, status.term, &status.members));
@@ -91,7 +87,7 @@ impl Takeovers {
 /// Why this node does not accept the sender of this message.
 pub(crate) fn objection(node: &Node, message: &Value) -> Option<String> {
     let takeovers: Vec<Takeover> = serde_json::from_value(message["takeovers"].clone()).ok()?;
-    replicas(node).find_map(|replica| {
+    node.groups.replicas().into_iter().find_map(|replica| {
         let (_, term, voters) = takeovers.iter().find(|(group, ..)| *group == replica.group.0)?;
         let status = replica.raft.status();
         let leader = crate::members::leader(&status)?.node;
