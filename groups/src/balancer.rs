@@ -44,6 +44,11 @@ impl Balancer {
         self.orders.iter().map(|(order, _)| *order).collect()
     }
 
+    /// Forgets all but when the nodes last worked, by which any group's leader finds a surplus voter dead.
+    pub fn resign(&mut self) {
+        *self = Balancer { worked_at_ns: std::mem::take(&mut self.worked_at_ns), ..Balancer::default() };
+    }
+
     #[cfg(test)]
     pub fn insist_on(&mut self, order: Order, now_ns: u64) {
         self.orders = vec![(order, now_ns)];

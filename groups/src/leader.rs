@@ -3,6 +3,7 @@
 //! Guards: all of it ends with the engine. After a split the group keeps its replicas until the
 //! child has committed an entry, because they may not have created theirs yet (law 20).
 
+use std::cell::LazyCell;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -28,8 +29,9 @@ use crate::frames::{Call, Message};
 use crate::gate::{Gate, NOBODY};
 use crate::guests::{self, GuestRequests};
 use crate::maintenance::Maintenance;
-use crate::members::{Step, next_step, without_strays};
+use crate::members::{Step, next_step, without_strays, without_surplus};
 use crate::participant::{Drafts, Participant};
+use crate::placement::NodeState;
 use crate::report::Order;
 use crate::snapshots::SnapshotRequest;
 use crate::tasks::run_each;
@@ -328,7 +330,13 @@ impl Groups {
                 let leaving = Vec::from_iter(leaving.map(|member| member.node));
                 next_step(&status, order, &self.lagging(leader, &status), &leaving, is_fit)
             });
-            match step.or(cleaned.filter(|_| stray_ticks > STRAY_TICKS).map(Step::Change)) {
+            let unordered = || {
+                let (replicas, layout) =
+                    (self.policy(&self.view.lock()).replicas, LazyCell::new(|| self.layout(&self.view())));
+                without_surplus(&status, replicas, |node| layout.state(node) == NodeState::Leaving, is_fit)
+                    .or(cleaned.filter(|_| stray_ticks > STRAY_TICKS))
+            };
+            match step.or_else(|| unordered().map(Step::Change)) {
                 Some(Step::Transfer(to)) if !leader.is_backing_up() => return Resignation::Transfer(Some(to)),
                 // If Raft rejects it, the next round tries again.
                 Some(Step::Change(members)) if status.term == leader.term => {

@@ -1,7 +1,7 @@
 //! The next step of a data group's leader towards its order. No I/O.
 //!
-//! Guards: a voter is only ever replaced, by a replica that has caught up, and only if a quorum of
-//! the new voters has too.
+//! Guards: a voter leaves only if a replica that has caught up replaces it, or if the group has more
+//! voters than `replicas`. In both cases a quorum of the new voters has caught up.
 //! Leaves to the engine: promoting learners while voters are missing, and replacing rebuilt replicas.
 
 use corering_engine::raft::{Member, Members, RaftStatus, ReplicaId};
@@ -46,11 +46,31 @@ pub fn next_step(
             }
             let mut next: Members = status.members.iter().filter(|member| member.node != from).cloned().collect();
             next.iter_mut().for_each(|member| member.is_voter |= member.id == new.id && has_voter(from));
-            let voters = || next.iter().filter(|member| member.is_voter);
-            let has_quorum = 2 * voters().filter(|voter| is_caught_up(voter)).count() > voters().count();
-            (has_quorum && next != status.members).then_some(Step::Change(next))
+            (has_quorum(&next, &is_caught_up) && next != status.members).then_some(Step::Change(next))
         }
     }
+}
+
+fn has_quorum(members: &Members, is_caught_up: impl Fn(&Member) -> bool) -> bool {
+    let voters = || members.iter().filter(|member| member.is_voter);
+    2 * voters().filter(|voter| is_caught_up(voter)).count() > voters().count()
+}
+
+/// The members without one follower on a leaving node, if there are more voters than `replicas`.
+pub fn without_surplus(
+    status: &RaftStatus,
+    replicas: usize,
+    is_leaving: impl Fn(NodeId) -> bool,
+    is_caught_up: impl Fn(&Member) -> bool,
+) -> Option<Members> {
+    let voters = status.members.iter().filter(|member| member.is_voter);
+    if voters.clone().count() <= replicas {
+        return None;
+    }
+    // One that has not caught up is of less use meanwhile.
+    let surplus = voters.filter(|it| it.id != status.id && is_leaving(it.node)).min_by_key(|it| is_caught_up(it))?;
+    let next: Members = status.members.iter().filter(|member| member.node != surplus.node).cloned().collect();
+    has_quorum(&next, is_caught_up).then_some(next)
 }
 
 /// The members without the learners that an abandoned move has left, if there are any.
@@ -70,20 +90,47 @@ mod tests {
     use super::*;
     use crate::GroupId;
 
-    #[test]
-    fn no_order_transfers_the_leadership_to_a_lagging_replica() {
-        let member = |n: u16| Member { id: ReplicaId(n.into()), node: NodeId(n), is_voter: n < 3, metadata: [].into() };
-        let status = RaftStatus {
+    /// Node 0 leads, and the last node is a learner.
+    fn status(voters: u16) -> RaftStatus {
+        let member =
+            |n: u16| Member { id: ReplicaId(n.into()), node: NodeId(n), is_voter: n < voters, metadata: [].into() };
+        RaftStatus {
             id: ReplicaId(0),
             term: Term(1),
             leader: Some(ReplicaId(0)),
-            members: (0..4).map(member).collect(),
+            members: (0..=voters).map(member).collect(),
             log_range: (LogIndex::ZERO, LogIndex::ZERO),
             durable_index: LogIndex::ZERO,
             commit_index: LogIndex::ZERO,
             match_indexes: Vec::new(),
             since_last_contact: Vec::new(),
-        };
+        }
+    }
+
+    #[test]
+    fn a_surplus_voter_is_dropped_only_if_it_leaves_and_a_quorum_stays() {
+        for (voters, leaving, behind, dropped) in [
+            (5, &[][..], &[4][..], None),
+            (5, &[0, 5], &[], None),
+            (5, &[3], &[], Some(3)),
+            (5, &[3], &[4], Some(3)),
+            (5, &[3], &[2, 4], None),
+            (5, &[2, 3, 4], &[3, 4], Some(3)),
+            (4, &[3], &[], Some(3)),
+            (3, &[2], &[], None),
+        ] {
+            let (is_leaving, is_caught_up) =
+                (|node: NodeId| leaving.contains(&node.0), |member: &Member| !behind.contains(&member.node.0));
+            let next = without_surplus(&status(voters), 3, is_leaving, is_caught_up);
+            let next = next.map(|members| Vec::from_iter(members.iter().map(|member| member.node.0)));
+            let expected = dropped.map(|dropped| Vec::from_iter((0..=voters).filter(|node| *node != dropped)));
+            assert_eq!(next, expected, "{voters} voters, leaving {leaving:?}, behind {behind:?}");
+        }
+    }
+
+    #[test]
+    fn no_order_transfers_the_leadership_to_a_lagging_replica() {
+        let status = status(3);
         let lead = Order::Lead { group: GroupId(0), to: NodeId(1) };
         let leave = Order::Move(Move { group: GroupId(0), from: Some(NodeId(0)), to: NodeId(3) });
         for (order, lagging, leaving, target) in [

@@ -306,7 +306,7 @@ impl Groups {
             if self.root.leader().is_some() {
                 self.balance();
             } else {
-                *self.balancer.lock() = Balancer::default();
+                self.balancer.lock().resign();
             }
             let (replicas, transfers) = self.describe_replicas();
             let orders = self.balancer.lock().orders();

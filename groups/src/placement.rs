@@ -135,8 +135,10 @@ impl Layout {
             })
         };
         let missing = self.groups.iter().find_map(|(id, group)| {
-            let leaving = group.replicas.iter().copied().find(|node| self.state(*node) == NodeState::Leaving);
-            (leaving.is_some() || group.replicas.len() < self.replicas_per_group).then(|| best(*id, &[leaving]))?
+            let mut leaving = group.replicas.iter().copied().filter(|node| self.state(*node) == NodeState::Leaving);
+            let staying = group.replicas.len() - leaving.clone().count();
+            // Otherwise the group's leader drops those that leave.
+            (staying < self.replicas_per_group).then(|| best(*id, &[leaving.next()]))?
         });
         let in_one_zone = || {
             self.groups.iter().find_map(|(id, group)| {
@@ -297,6 +299,17 @@ pub(crate) mod tests {
         assert_eq!(set(3, NodeState::Silent), (vec![], 2));
         assert_eq!(set(3, NodeState::Leaving), (vec![Some(NodeId(3)); 6], 0));
         assert_eq!(set(2, NodeState::Leaving), (vec![], 0));
+    }
+
+    #[test]
+    fn a_leaving_replica_is_replaced_only_if_too_few_stay() {
+        let mut layout = three_nodes(0);
+        layout.groups.values_mut().for_each(|group| group.replicas = (0..4).map(NodeId).collect());
+        (3..5).for_each(|node| _ = layout.nodes.insert(NodeId(node), layout.nodes[&NodeId(0)].clone()));
+        layout.nodes.remove(&NodeId(3));
+        assert_eq!(layout.next_repair(), None);
+        layout.nodes.remove(&NodeId(2));
+        assert_eq!(layout.next_repair(), Some(Move { group: GroupId(0), from: Some(NodeId(2)), to: NodeId(4) }));
     }
 
     #[test]

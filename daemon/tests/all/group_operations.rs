@@ -561,6 +561,31 @@ fn the_status_of_one_group_names_a_node_with_another_number_of_replicas() {
 }
 
 #[test]
+fn a_grown_cluster_shrinks_from_five_replicas_to_three() {
+    let five = ["--replicas", "5"];
+    let mut cluster = first_node(&["--groups-per-node", "0"], &five, |_| ());
+    (1..4).for_each(|node| join(&mut cluster, node, &five));
+    let mut fifth = Cluster::unstarted(cluster.flags);
+    fifth.start(0, &["--join", &cluster.invitation("invite"), "--replicas", "5"]);
+    await_status(&cluster, "2 of 5 voters can fail");
+    ["grow", "balance"].into_iter().for_each(|step| _ = admin(&cluster, &[step]));
+    expect(&mut Client::connect(cluster.port(0)), "SET k v => OK");
+    drop(fifth);
+    for node in 0..4 {
+        cluster.stop(node);
+        cluster.start(node, &[]);
+    }
+    for node in ["4", "3"] {
+        until("it is removed", || {
+            cluster.run(&["cluster", "lead", "0"]).and(cluster.run(&["cluster", "remove", node])).is_ok()
+        });
+    }
+    await_status(&cluster, "1 of 3 voters can fail");
+    cluster.nodes[2].take().unwrap().kill();
+    until("two nodes serve", || text(&Client::connect(cluster.port(0)).cmd("GETSET k v")) == "v");
+}
+
+#[test]
 fn the_status_names_a_node_without_the_backup_directory_of_the_others() {
     let (mut cluster, backup) = (first_node(&[], &[], |_| ()), tempfile::tempdir().unwrap());
     assert!(!status(&cluster).contains("save-to"));

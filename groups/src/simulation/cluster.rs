@@ -82,6 +82,8 @@ pub struct Cluster {
     seed: u64,
     size: u16,
     config: Config,
+    /// Replaces that setting for the nodes that start from now on.
+    pub replicas: Cell<usize>,
     pub holders: Arc<Mutex<BTreeSet<u16>>>,
     /// How long a node's leaders take to open and to close. The simulator's blocking file calls take no time.
     pub blocked_for: Arc<Mutex<BTreeMap<NodeId, Duration>>>,
@@ -146,6 +148,7 @@ pub fn with_machines<T>(
         world,
         seed,
         size,
+        replicas: Cell::new(config.replicas),
         config,
         holders: Arc::new(Mutex::new((0..3).collect())),
         blocked_for: Arc::default(),
@@ -244,7 +247,12 @@ impl Cluster {
         let raft = RaftOptions { retained_memory_bytes: 1 << 30, retained_disk_bytes: 1 << 30, ..self.config.raft };
         let root =
             LocalReplica::open(GroupId::ROOT, Arc::clone(&host), Arc::clone(&peers), &sim.executor("raft"), raft)?;
-        let groups = Groups::new(self.config.clone(), env, root, Arc::clone(&peers))?;
+        let groups = Groups::new(
+            Config { replicas: self.replicas.get(), ..self.config.clone() },
+            env,
+            root,
+            Arc::clone(&peers),
+        )?;
         self.nodes.borrow_mut().insert(node, Arc::clone(&groups));
         drop(sim.spawn("groups", Arc::clone(&groups).run(sim.executor("groups"))));
         let (of_root, executor) = (Arc::clone(&groups), sim.executor("root"));

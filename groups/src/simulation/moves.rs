@@ -70,6 +70,32 @@ fn a_new_node_takes_its_share_and_a_dead_or_drained_one_loses_it() {
 }
 
 #[test]
+fn with_a_lower_setting_the_voters_of_drained_and_dead_nodes_are_dropped() {
+    let shrink = |cluster: &Rc<Cluster>| {
+        *cluster.holders.lock() = (0..5).collect();
+        cluster.split_into(2);
+        cluster.settle();
+        write_keys(cluster, 1);
+        cluster.replicas.set(3);
+        for node in cluster.node_ids() {
+            cluster.crash(node, CrashKind::Machine);
+            cluster.start(node);
+        }
+        cluster.settle();
+        assert_eq!(replica_counts(cluster), [2; 5]);
+        cluster.holders.lock().remove(&3);
+        cluster.crash(NodeId(4), CrashKind::Machine);
+        cluster.wait_until("three voters", || replica_counts(cluster) == [2, 2, 2, 0, 0]);
+        cluster.holders.lock().remove(&2);
+        cluster.settle();
+        assert_eq!(replica_counts(cluster), [2, 2, 2, 0, 0]);
+        cluster.crash(NodeId(2), CrashKind::Machine);
+        check_keys(cluster, 1);
+    };
+    for_each_seed(0..3, |seed| with_cluster(seed, 5, Link::RELIABLE, |config| config.replicas = 5, shrink));
+}
+
+#[test]
 fn leaders_move_without_a_pause_when_a_node_is_drained_and_resumed_again() {
     let drain_and_resume = |cluster: &Rc<Cluster>| {
         cluster.split_into(1);

@@ -221,8 +221,8 @@ fn check_votes_can_move(groups: &Groups, leaving: NodeId, nodes: usize) -> Resul
     }
 }
 
-/// Whether the balancer will take a group's replica from a drained node: another node can take it,
-/// or has just become a voter in its place.
+/// Whether a group's replica will leave a drained node: another node can take it, or the group has
+/// enough voters without it.
 fn will_leave(drained: NodeId, voters: &[NodeId], active: &[NodeId], replicas: usize) -> bool {
     let other_voters = voters.iter().filter(|voter| **voter != drained).count();
     other_voters >= replicas || active.iter().any(|node| !voters.contains(node))
@@ -303,7 +303,7 @@ pub(crate) fn check_removal(node: &Node, member: &Member, working: &[ReplicaId])
         let others = layout.active().filter(|other| *other != leaving).count();
         let silent = layout.nodes.iter().find(|(other, it)| **other != leaving && it.state == NodeState::Silent);
         let voters = view.groups.values().map(|group| group.members.voters.len()).min().unwrap_or(0);
-        return Err(match (others < voters, silent) {
+        return Err(match (others < voters.min(layout.replicas_per_group), silent) {
             (true, Some((silent, _))) => format!(
                 "no node can take the replicas of node {leaving} while node {silent} is unresponsive or has a faulty disk"
             ),
