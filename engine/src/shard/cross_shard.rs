@@ -91,7 +91,7 @@ impl CrossShardOp {
     pub fn attempt(self, shards: &[&Arc<ShardHandle>]) -> std::result::Result<(), (CrossShardOp, ShardId)> {
         let mut refused = None;
         let outcome = ShardHandle::with_cores(shards, |cores| {
-            let mut execution = CrossShardExecution { shards, cores, op: self, phase: None };
+            let mut execution = CrossShardExecution { shards, cores, op: self, phase: None, skipped_delete: false };
             match execution.execute() {
                 Ok(()) => Ok(()),
                 Err(WriteRefusal::Retry(shard)) => Err((execution.op, shard)),
@@ -126,6 +126,7 @@ struct CrossShardExecution<'a, 'c> {
     cores: &'a mut [&'c mut ShardCore],
     op: CrossShardOp,
     phase: Option<Phase>,
+    skipped_delete: bool,
 }
 
 /// The writes for one shard.
@@ -202,7 +203,7 @@ impl CrossShardExecution<'_, '_> {
         let mut tx = Tx::new(&parts, self.cores[0].tx_context());
         let result = self.op.program.run(&mut tx);
         let writes = if result.is_ok() { tx.take_writes() } else { Vec::new() };
-        self.phase = tx.phase;
+        (self.phase, self.skipped_delete) = (tx.phase, tx.skipped_delete.get());
         (result, writes, tx.wait_for)
     }
 
@@ -216,6 +217,7 @@ impl CrossShardExecution<'_, '_> {
     /// the commits in `wait_for`.
     fn reply_read_only(&mut self, result: Result<()>, wait_for: Option<ShardTimestamps>) {
         let program = std::mem::replace(&mut self.op.program, Box::new(NoopProgram));
+        let (skipped_delete, level) = (self.skipped_delete, self.op.level);
         let has_invisible =
             self.op.reads == ReadScope::Latest && self.cores.iter().any(|core| core.has_invisible_commits());
         if has_invisible && self.cores.len() > 1 {
@@ -224,7 +226,10 @@ impl CrossShardExecution<'_, '_> {
             let reply = Reply::new(move |done| program.done(done.and(result.map(|()| CommitTs::ZERO))));
             let shards = self.shards.iter().map(|shard| Arc::clone(shard)).collect();
             let gate = Arc::new(Gate::read_only(shards, reply));
-            self.cores.iter_mut().for_each(|core| core.enqueue_at_gate(LogWait::Nothing, None, Arc::clone(&gate)));
+            for core in self.cores.iter_mut() {
+                let need = core.log_wait_without_writes(skipped_delete, level);
+                core.enqueue_at_gate(need, None, Arc::clone(&gate));
+            }
             return self.cores.iter_mut().for_each(|core| core.pass_gates());
         }
         let shared = Arc::new((AtomicUsize::new(self.cores.len()), Mutex::new((Some(program), result))));
@@ -245,11 +250,11 @@ impl CrossShardExecution<'_, '_> {
                     program.done(result.map(|()| CommitTs::ZERO));
                 }
             });
-            match &wait_for {
-                Some(wait_for) => {
+            match (&wait_for, core.log_wait_without_writes(skipped_delete, level)) {
+                (Some(wait_for), LogWait::Nothing) => {
                     core.reply_when_visible(wait_for.get(&core.view.id).copied().unwrap_or_default(), on_visible)
                 }
-                None => core.enqueue_waiter(LogWait::Nothing, None, on_visible),
+                (_, need) => core.enqueue_waiter(need, None, on_visible),
             }
         }
     }
@@ -310,7 +315,9 @@ impl CrossShardExecution<'_, '_> {
         let program = std::mem::replace(&mut self.op.program, Box::new(NoopProgram));
         let reply = Reply::new(move |done| program.done(done));
         let level = if participants.is_empty() { self.op.level } else { Durability::Sync };
-        let mut needs: Vec<(LogWait, Option<CommitTs>)> = vec![(LogWait::Nothing, None); self.cores.len()];
+        let without_writes =
+            |core: &mut &mut ShardCore| (core.log_wait_without_writes(self.skipped_delete, level), None);
+        let mut needs: Vec<(LogWait, Option<CommitTs>)> = self.cores.iter_mut().map(without_writes).collect();
         for part in parts {
             let core = &mut self.cores[part.index];
             core.tag(part.writes.writer_tag());

@@ -168,8 +168,9 @@ pub(super) fn is_queue_bookkeeping(op: OpRef<'_>) -> bool {
 
 impl Tx<'_> {
     /// Refuses the refills of `key` that have begun. Every write of the key does that; call this
-    /// for a delete that finds nothing to delete.
+    /// for a delete that finds nothing to delete. The key's absence then becomes as durable as a write.
     pub fn revoke_refill(&self, keyspace: Keyspace, key: &[u8]) {
+        self.skipped_delete.set(true);
         self.shards.iter().for_each(|part| part.services.revoke_lease(keyspace, key));
     }
 

@@ -1,7 +1,7 @@
 //! An atomic operation on one or more shards: it reads their latest state, and its writes commit
 //! together when it ends.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 use std::sync::Arc;
@@ -57,6 +57,8 @@ pub struct Tx<'a> {
     pub(super) issued_ms: u64,
     /// Some of the writes set the owner of a key.
     changes_owners: bool,
+    /// A delete found nothing to delete, perhaps because of a write that is not durable yet.
+    pub(super) skipped_delete: Cell<bool>,
     /// One write set for each shard.
     pub(super) writes: Vec<WriteSet>,
     /// Some of the writes may be collection pages.
@@ -225,6 +227,7 @@ impl<'a> Tx<'a> {
             may_commit: context.root.is_some(),
             issued_ms: u64::MAX,
             changes_owners: false,
+            skipped_delete: Cell::new(false),
             writes,
             wrote_pages: false,
             bytes: 0,

@@ -1,6 +1,7 @@
 //! Tests of the whole engine in the deterministic simulation. They form one binary, because linking
 //! the engine ten times costs more than the tests. The modules share only `support`.
 
+mod absent_deletes;
 mod backup;
 mod bulk_load;
 mod cold_reads;

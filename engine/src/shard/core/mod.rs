@@ -465,23 +465,26 @@ impl ShardCore {
     }
 
     fn run(&mut self, program: Box<dyn Program>, level: Durability) {
-        let (reply, writes) = self.evaluate(|tx| program.run(tx));
+        let (reply, writes, skipped_delete) = self.evaluate(|tx| program.run(tx));
         if writes.is_empty() {
             self.view.expiry_delay.end(None);
             // It may have read writes that are not durable yet, so its reply follows theirs.
-            self.enqueue_waiter(LogWait::Nothing, None, reply);
+            let need = self.log_wait_without_writes(skipped_delete, level);
+            self.enqueue_waiter(need, None, reply);
         } else {
             self.commit(PendingCommit { writes, level, reply });
         }
     }
 
-    /// Runs an operation against the latest state. Returns its result and its uncommitted writes.
-    fn evaluate<T>(&self, f: impl FnOnce(&mut Tx<'_>) -> T) -> (T, WriteBatch) {
+    /// Runs an operation against the latest state. Returns its result, its uncommitted writes, and
+    /// whether it has skipped a delete.
+    fn evaluate<T>(&self, f: impl FnOnce(&mut Tx<'_>) -> T) -> (T, WriteBatch, bool) {
         let (state, _) = self.view.latest();
         let parts = [self.tx_shard(&state)];
         let mut tx = Tx::new(&parts, self.tx_context());
         let result = f(&mut tx);
-        (result, tx.take_writes().into_iter().map(WriteSet::into_batch).next().unwrap_or_default())
+        let writes = tx.take_writes().into_iter().map(WriteSet::into_batch).next().unwrap_or_default();
+        (result, writes, tx.skipped_delete.get())
     }
 
     /// Runs an operation at once. The caller holds the shard and has checked
@@ -496,13 +499,14 @@ impl ShardCore {
         if let Some(error) = self.refusal() {
             return Some(Err(error));
         }
-        let (result, writes) = self.evaluate(f);
+        let (result, writes, skipped_delete) = self.evaluate(f);
         if result.is_err() || writes.is_empty() {
             self.view.expiry_delay.end(None);
-            if self.waiters.is_empty() {
+            let need = self.log_wait_without_writes(skipped_delete, level);
+            if need == LogWait::Nothing && self.waiters.is_empty() {
                 return Some(result.map(|result| (result, CommitTs::ZERO)));
             }
-            self.enqueue_waiter(LogWait::Nothing, None, reply(result));
+            self.enqueue_waiter(need, None, reply(result));
             return None;
         }
         match self.write_tagged(&writes, level) {

@@ -199,6 +199,19 @@ impl ShardCore {
         ops.filter(|op| op.keyspace == CATALOG).for_each(|op| self.dropped_keyspaces.record(op.key, op.change.value()));
     }
 
+    /// What an operation that writes nothing here waits for. A crash must not bring back a key that
+    /// a durable delete has found absent.
+    #[inline]
+    pub(in crate::shard) fn log_wait_without_writes(&mut self, skipped_delete: bool, level: Durability) -> LogWait {
+        if !skipped_delete || level != Durability::Sync || self.log.secured() >= self.log.marks().appended() {
+            return LogWait::Nothing;
+        }
+        let end = self.log.marks().appended();
+        self.log.want_durable(end);
+        self.outbox.kick_flusher = true;
+        LogWait::Durable(end)
+    }
+
     #[inline(always)]
     fn log_wait_for(&mut self, appended: Appended, level: Durability) -> LogWait {
         let need = match level {
