@@ -9,7 +9,7 @@
 //!
 //! Each shard has the length of its manifest (u32), the manifest, and a fingerprint (u64) per table
 //! in manifest order. `crc` covers all bytes after it. The superblock and the manifests have the
-//! same layout as in a database.
+//! same layout as in a database. A backup has no journal, so `journal_salt` holds the id of its cluster.
 //!
 //! In an encrypted backup, `magic` and `crc` are followed by an encrypted record of the whole plain
 //! file (`encrypted_record.rs`), which starts with a version too.
@@ -47,6 +47,8 @@ pub struct BackupRoot {
     pub wall_ms: u64,
     /// The database's superblock at that time.
     pub superblock: Superblock,
+    /// Zero for a standalone database, a snapshot, one of several groups, or a backup of an earlier release.
+    pub cluster: u64,
     pub shards: Vec<BackupShard>,
 }
 
@@ -94,7 +96,7 @@ impl BackupRoot {
     }
 
     pub fn encode(&self) -> Result<Vec<u8>> {
-        let superblock = self.superblock.encode();
+        let superblock = Superblock { journal_salt: self.cluster, ..self.superblock }.encode();
         let mut out = vec![0; HEADER_LEN];
         out[MAGIC].copy_from_slice(&MAGIC_BYTES);
         out[VERSION].copy_from_slice(&BACKUP_VERSION.to_le_bytes());
@@ -151,7 +153,14 @@ impl BackupRoot {
         if shards.len() != usize::from(superblock.shards) || reader.remaining() != 0 {
             return Err(Damage::new(reader.at(), "the backup does not have the shards that its superblock lists"));
         }
-        Ok(BackupRoot { at: CommitTs(fixed_u64(head, AT)), wall_ms: fixed_u64(head, WALL_MS), superblock, shards })
+        let (cluster, superblock) = (superblock.journal_salt, Superblock { journal_salt: 0, ..superblock });
+        Ok(BackupRoot {
+            at: CommitTs(fixed_u64(head, AT)),
+            wall_ms: fixed_u64(head, WALL_MS),
+            superblock,
+            cluster,
+            shards,
+        })
     }
 }
 
@@ -221,7 +230,7 @@ mod tests {
             writers: vec![ForeignWriter { db_id: 3, below: 4 }],
         };
         let shards = vec![BackupShard { manifest, fingerprints: vec![0x0102, 0x0304] }];
-        BackupRoot { at: CommitTs(0x0a0b), wall_ms: 0x0c0d, superblock, shards }
+        BackupRoot { at: CommitTs(0x0a0b), wall_ms: 0x0c0d, superblock, cluster: 0, shards }
     }
 
     #[test]

@@ -20,13 +20,14 @@ use corering_lsm::gap::{coalesce_gaps, describe_lost_keys, gap_runs, write_gaps}
 use corering_lsm::source::Source;
 use corering_lsm::table_set::{Run, TableSet, open_table};
 use corering_lsm::value_gc::{LiveValue, live_values, write_placeholder, write_values};
+use corering_raft::store::RaftStore;
 use corering_runtime::{Fs, OpenMode};
 
 use super::capture::{Capture, ShardCapture};
 use super::copier::{TableCopier, TransferMethod};
 use super::emptiness::is_empty;
 use super::restore::open_backup_table;
-use super::store::{BackupStore, backup_table_path, check_data_key, has_data};
+use super::store::{BackupStore, backup_table_path, check_data_key, has_data, read_backup_root};
 use super::{Backup, BackupOptions, BackupReport, LostRange};
 use crate::client::Client;
 use crate::encryption::copy_keyring;
@@ -45,15 +46,19 @@ pub async fn create_backup(
     let store = BackupStore::open(Arc::clone(dest))?;
     check_data_key(dest)?;
     let record = client.root().record();
+    let cluster = RaftStore::peek_record(&source).ok().filter(|_| record.is_replica).map_or(0, |member| member.cluster);
     // Each replica of a cluster has an identity of its own, and any of them may be the leader that
     // makes the next backup. But an empty cluster may have been recreated after a loss of all nodes.
-    if !options.replace_other && (!record.is_replica || (is_empty(client) && has_data(dest)?)) {
+    let is_other_cluster =
+        || cluster != 0 && read_backup_root(dest).is_ok_and(|it| ![0, cluster].contains(&it.cluster));
+    if !options.replace_other && (!record.is_replica || ((is_empty(client) || is_other_cluster()) && has_data(dest)?)) {
         check_lineage(&store, &source, record.db_id)?;
     }
     copy_keyring(&source, dest)?;
     let skips_damage = options.skip_damaged_blocks || client.skips_damage;
     let result =
-        async { write_backup(copier, Capture::take(client).await?, &source, &store, skips_damage).await }.await;
+        async { write_backup(copier, Capture::take(client).await?, cluster, &source, &store, skips_damage).await }
+            .await;
     if result.is_err() {
         // Free the space of unfinished files. The database may be on the same disk.
         let _ = store.clear_unfinished();
@@ -85,6 +90,7 @@ fn check_lineage(store: &BackupStore, source: &Arc<dyn Fs>, db_id: u64) -> Resul
 pub(super) async fn write_backup(
     copier: &TableCopier,
     capture: Capture,
+    cluster: u64,
     source: &Arc<dyn Fs>,
     store: &BackupStore,
     skips_damage: bool,
@@ -122,7 +128,7 @@ pub(super) async fn write_backup(
         }
         copier.pause().await;
     }
-    let mut backup = BackupRoot { at, wall_ms, superblock, shards: Vec::new() };
+    let mut backup = BackupRoot { at, wall_ms, superblock, cluster, shards: Vec::new() };
     for (shard, newest) in shards.iter().zip(written) {
         backup.shards.push(writer.copy_tables(shard, newest, backup.at).await?);
     }

@@ -232,7 +232,7 @@ impl Engine {
         let skips_damage = self.client().skips_damage;
         let write = async move |executor| {
             let (copier, store) = (TableCopier::new(executor, &host.clock()), target.open_group(&*host, &group_dir)?);
-            let written = write_backup(&copier, capture.capture, &host.fs(), &store, skips_damage).await;
+            let written = write_backup(&copier, capture.capture, 0, &host.fs(), &store, skips_damage).await;
             Ok(written.inspect_err(|_| drop(store.clear_unfinished()))?.report)
         };
         let task: ShardMain = Box::new(move |executor| Box::pin(async move { done.complete(write(executor).await) }));

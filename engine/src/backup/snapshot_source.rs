@@ -57,7 +57,7 @@ impl SnapshotSource {
         }
         // The receiver may run a build without the raised format. It raises the format itself.
         let superblock = Superblock { needs_0_2: false, ..superblock };
-        let backup = BackupRoot { at: client.last_commit(), wall_ms: latest_ms, superblock, shards };
+        let backup = BackupRoot { at: client.last_commit(), wall_ms: latest_ms, superblock, cluster: 0, shards };
         Ok(SnapshotSource { backup, source, _tables: tables })
     }
 

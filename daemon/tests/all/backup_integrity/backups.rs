@@ -409,7 +409,7 @@ fn salvage_of_a_cluster_node_lists_its_raft_log_as_lost() {
 }
 
 #[test]
-fn an_empty_cluster_keeps_a_foreign_backup_and_any_leader_replaces_its_own() {
+fn a_cluster_keeps_a_foreign_backup_and_any_leader_replaces_its_own() {
     let home = TestDir::new();
     let server = home.serve("data", &[]);
     server.client().ok("SET a 1");
@@ -432,4 +432,11 @@ fn an_empty_cluster_keeps_a_foreign_backup_and_any_leader_replaces_its_own() {
     expect_success(&back_up(&cluster, &["--replace"]));
     cluster.stop(cluster.leader());
     until("the next leader replaces the backup", || back_up(&cluster, &[]).status.success());
+
+    drop(cluster);
+    let other = Cluster::new(&[]);
+    Client::connect(other.port(other.leader())).ok("SET c 1");
+    let (status, stderr) = expect_failure(&back_up(&other, &[]));
+    assert!(status == 1 && stderr.contains("another database"), "{stderr}");
+    expect_success(&back_up(&other, &["--replace"]));
 }

@@ -50,6 +50,15 @@ impl FollowerDb {
             let runs: Vec<_> = set.all_runs().map(|run| run.tables().to_vec()).collect();
             describe_shard((superblock.db_id, superblock.ring_version), handle.view.id, self.through, &runs)
         });
-        (BackupRoot { at: self.through, wall_ms: superblock.latest_ms, superblock, shards: shards.collect() }, sets)
+        (
+            BackupRoot {
+                at: self.through,
+                wall_ms: superblock.latest_ms,
+                superblock,
+                cluster: 0,
+                shards: shards.collect(),
+            },
+            sets,
+        )
     }
 }

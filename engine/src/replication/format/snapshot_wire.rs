@@ -250,6 +250,7 @@ mod tests {
             writers: Vec::new(),
         };
         BackupRoot {
+            cluster: 0,
             at: CommitTs(9),
             wall_ms: 1,
             superblock,
