@@ -39,16 +39,25 @@ const CLOCK_MS_MAX: u64 = 1 << 42;
 /// clock that was wrong by decades must not use up the numbers.
 const CLOSED_MS_MAX: u64 = 30 * 24 * 3600 * 1000;
 
-/// How far a restored database's commit numbers start above both the original's known reservation
-/// and the wall clock. Each later crash of the original may have skipped [`RESERVED_COMMITS`]
-/// numbers.
-const RESTORE_COMMIT_GAP: u64 = 1 << 40;
+/// How far a replica that goes on without its group starts above both its reservation and the wall clock.
+const RECOVERY_COMMIT_GAP: u64 = 1 << 40;
+/// The same for a restored database. Since the backup, each crash of the original may have skipped
+/// [`RESERVED_COMMITS`] numbers, and each recovery its gap.
+const RESTORE_COMMIT_GAP: u64 = 8 * RECOVERY_COMMIT_GAP;
 
 /// Returns a commit number above every commit number and fencing token that the `original` database
 /// may have issued so far, unless it has crashed hundreds of times since.
 pub fn above_all_issued(original: &Superblock, last: CommitTs, now_ms: u64) -> CommitTs {
-    let known = original.reserved_commits.max(last).max(commit_ts_from_clock(now_ms));
-    CommitTs(known.0 + RESTORE_COMMIT_GAP)
+    CommitTs(highest_known(original, now_ms).max(last).0 + RESTORE_COMMIT_GAP)
+}
+
+/// Returns a commit number above all that the group of this replica may have issued without it.
+pub(crate) fn above_all_of_group(replica: &Superblock, now_ms: u64) -> CommitTs {
+    CommitTs(highest_known(replica, now_ms).0 + RECOVERY_COMMIT_GAP)
+}
+
+fn highest_known(record: &Superblock, now_ms: u64) -> CommitTs {
+    record.reserved_commits.max(commit_ts_from_clock(now_ms))
 }
 
 /// Returns how many commit numbers a leader with `shards` shards reserves with each proposal.

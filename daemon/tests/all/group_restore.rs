@@ -238,7 +238,7 @@ fn prepared_transactions_come_back_in_one_database_and_in_a_cluster() {
     assert!(tool(0, &["salvage"], &[&backup, &salvaged]).contains("TX.PREPARED"));
     let prepared = client.cmd("TX.PREPARED");
     let alone = backup.with_file_name("alone");
-    let token = tokens(&old, "lock")[0] + (1 << 42);
+    let token = tokens(&old, "lock")[0] + (1 << 45);
     let above = ["--tokens-above", &token.to_string()];
     assert!(tool(0, &["restore", above[0], above[1]], &[&backup, &alone]).contains("TX.PREPARED"));
     let share = ["restore", "--share", "1/1", above[0], above[1]];

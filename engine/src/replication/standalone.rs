@@ -12,7 +12,6 @@ use std::sync::{Arc, Weak};
 
 use corering_base::error::{Error, Result};
 use corering_base::event::Event as Flag;
-use corering_base::ids::CommitTs;
 use corering_base::layout::{ENTRIES_DIR, MEMBER_FILE, SUPERBLOCK_FILE};
 use corering_base::options::Options;
 use corering_format::mirror_file::MirrorFile;
@@ -24,7 +23,7 @@ use corering_runtime::{Executor, Fs, Host, LocalFuture};
 use parking_lot::Mutex;
 
 use super::{Promotion, Replica};
-use crate::root::above_all_issued;
+use crate::root::above_all_of_group;
 
 /// A group with a single replica. It delivers the entries of the log, then becomes leader and
 /// commits its own proposals at once. It writes nothing: all data is flushed to tables before the
@@ -189,7 +188,7 @@ pub(super) async fn flush_as_leader(replica: Replica, term: Term, executor: Rc<d
 
 /// Skips the commit numbers that the group may have issued without this replica.
 pub(super) fn skip_commits(record: &mut Superblock, host: &dyn Host) {
-    record.reserved_commits = above_all_issued(record, CommitTs::ZERO, host.clock().wall_ms());
+    record.reserved_commits = above_all_of_group(record, host.clock().wall_ms());
     // A watcher of the group may have seen commits that this database lacks.
     record.history_after = record.reserved_commits;
 }
