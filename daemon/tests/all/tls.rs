@@ -11,7 +11,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion};
+use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned, SupportedProtocolVersion};
 
 use crate::common::client::{REPLY_TIMEOUT, encode};
 use crate::common::cluster::Cluster;
@@ -80,12 +80,20 @@ impl TestCa {
         host: &str,
         client_cert: Option<&[String; 2]>,
     ) -> std::io::Result<TlsClient> {
+        TlsClient::connect(self.client_config(version, client_cert), port, host)
+    }
+
+    fn client_config(
+        &self,
+        version: &'static SupportedProtocolVersion,
+        client_cert: Option<&[String; 2]>,
+    ) -> Arc<ClientConfig> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[version])
             .unwrap()
             .with_root_certificates(self.root_store());
-        let config = match client_cert {
+        Arc::new(match client_cert {
             None => builder.with_no_client_auth(),
             Some([cert, key]) => {
                 let key = PrivateKeyDer::from_pem_file(key).unwrap();
@@ -93,11 +101,7 @@ impl TestCa {
                 let certified = CertifiedKey::new(vec![CertificateDer::from_pem_file(cert).unwrap()], key);
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
             }
-        };
-        let connection = ClientConnection::new(Arc::new(config), host.to_owned().try_into().unwrap()).unwrap();
-        let stream = TcpStream::connect(("127.0.0.1", port))?;
-        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        Ok(TlsClient { stream: StreamOwned::new(connection, stream), replies: ReplyReader::new() })
+        })
     }
 }
 
@@ -107,6 +111,13 @@ struct TlsClient {
 }
 
 impl TlsClient {
+    fn connect(config: Arc<ClientConfig>, port: u16, host: &str) -> std::io::Result<TlsClient> {
+        let connection = ClientConnection::new(config, host.to_owned().try_into().unwrap()).unwrap();
+        let stream = TcpStream::connect(("127.0.0.1", port))?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        Ok(TlsClient { stream: StreamOwned::new(connection, stream), replies: ReplyReader::new() })
+    }
+
     fn send<A: AsRef<[u8]>>(&mut self, args: &[A]) -> std::io::Result<()> {
         self.stream.write_all(&encode(args))
     }
@@ -236,6 +247,24 @@ fn only_clients_with_a_valid_handshake_can_connect() {
     let stranger = elsewhere.issue("client", "somebody");
     assert!(ca.client(&server, "localhost", Some(&stranger)).is_err(), "a client with an untrusted certificate");
     ca.client(&server, "localhost", Some(&ca.issue("client", "somebody"))).unwrap();
+}
+
+#[test]
+fn a_session_is_resumed_only_if_no_certificate_needs_verifying() {
+    let ca = TestCa::new();
+    let (files, own, ca_file) = (ca.issue("server", "localhost"), ca.issue("client", "somebody"), ca.path("ca.crt"));
+    let mutual = ["--tls-ca-cert-file", ca_file.to_str().unwrap()];
+    for (more, second) in [(&[][..], HandshakeKind::Resumed), (&mutual, HandshakeKind::Full)] {
+        let server = Server::start(&[&flags("yes", &files)[..], more].concat());
+        for version in [&TLS12, &TLS13] {
+            let config = ca.client_config(version, Some(&own));
+            for expected in [HandshakeKind::Full, second] {
+                let mut client = TlsClient::connect(Arc::clone(&config), server.port, "localhost").unwrap();
+                client.cmd("PING").unwrap();
+                assert_eq!(client.stream.conn.handshake_kind(), Some(expected), "{version:?} with {more:?}");
+            }
+        }
+    }
 }
 
 /// Returns the paths of a certificate and key in `tests/certificates`. They were made by
