@@ -137,7 +137,7 @@ pub struct ShardStats {
     pub trimmed_lsn: u64,
     /// The newest commit that readers of this shard see.
     pub visible: CommitTs,
-    /// Bytes in the active and sealed memtables.
+    /// Bytes in the active and sealed memtables, and in flushed ones that pinned values keep.
     pub memory_bytes: u64,
     /// Number of sealed memtables waiting to be flushed.
     pub sealed_memtables: u64,
@@ -192,7 +192,7 @@ impl ShardStats {
                 applied_lsn: marks.applied().0,
                 trimmed_lsn: marks.trimmed().0,
                 visible,
-                memory_bytes: core.memory_bytes(),
+                memory_bytes: core.memory_bytes() + core.pinned_bytes(),
                 sealed_memtables: core.sealed_count() as u64,
                 waiting: core.waiting() as u64,
                 log_file_bytes: core.log().file_bytes(),

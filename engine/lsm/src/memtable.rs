@@ -51,6 +51,8 @@ pub struct Memtable {
     has_expiring: AtomicBool,
     /// The writer is gone.
     sealed: AtomicBool,
+    /// A pinned value may keep it in memory after its flush.
+    pub was_pinned: AtomicBool,
 }
 
 // SAFETY: `list` points into `arena`, which lives and moves with it (chunks stay in place); all
@@ -254,6 +256,7 @@ impl MemWriter {
             max_ts: AtomicU64::new(0),
             has_expiring: AtomicBool::new(false),
             sealed: AtomicBool::new(false),
+            was_pinned: AtomicBool::new(false),
         };
         let finger = list.map(|head| Skiplist::new(erase_lifetime(head)).finger());
         MemWriter { table: Arc::new(table), bump, index: IndexWriter::default(), finger }

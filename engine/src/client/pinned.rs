@@ -8,6 +8,7 @@
 use std::ops::Deref;
 use std::ptr::NonNull;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
@@ -109,7 +110,12 @@ impl Reads<'_> {
         Ok(Some(PinnedValue(match kind {
             Kind::PIECES => Storage::Owned(self.client.assemble_value(state, keyspace, key, stored)?),
             _ if bytes.len() <= COPIED_LEN_MAX => Storage::Owned(stored.to_value()),
-            _ => Storage::Borrowed { bytes: bytes.into(), kind, expiry, version, _state: Arc::clone(state) },
+            _ => {
+                // A store at each read would take the cache line from all other readers.
+                let unmarked = state.sealed.iter().chain([&state.active]).filter(|it| !it.was_pinned.load(Relaxed));
+                unmarked.for_each(|memtable| memtable.was_pinned.store(true, Relaxed));
+                Storage::Borrowed { bytes: bytes.into(), kind, expiry, version, _state: Arc::clone(state) }
+            }
         })))
     }
 }

@@ -5,8 +5,8 @@
 //! SSTables.
 //! Does not: write SSTables. [`super::background`] does, and reports back here.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use corering_base::error::{Error, Result};
@@ -299,7 +299,9 @@ impl ShardCore {
     /// Completes a flush whose SSTables are in the manifest: drops its memtables and trims the log.
     /// Returns the segments to recycle.
     pub fn on_memtables_flushed(&mut self, count: usize, end: Lsn, tables: Arc<TableSet>) -> Vec<Segment> {
-        self.sealed.drain(..count);
+        let flushed = self.sealed.drain(..count).filter(|sealed| sealed.memtable.was_pinned.load(Ordering::Relaxed));
+        self.pinned.retain(|memtable| memtable.strong_count() > 0);
+        self.pinned.extend(flushed.map(|sealed| Arc::downgrade(&sealed.memtable)));
         self.set_tables(tables);
         // A load leaves the memtables empty, so this flush began after it.
         self.unsaved_load = None;
@@ -390,6 +392,11 @@ impl ShardCore {
 
     pub fn sealed_count(&self) -> usize {
         self.sealed.len()
+    }
+
+    /// The size of the flushed memtables that pinned values keep.
+    pub fn pinned_bytes(&self) -> u64 {
+        self.pinned.iter().filter_map(Weak::upgrade).map(|memtable| memtable.bytes()).sum()
     }
 
     pub fn memory_bytes(&self) -> u64 {

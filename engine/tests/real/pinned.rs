@@ -50,6 +50,23 @@ fn a_pinned_value_is_not_copied_and_outlives_its_database_and_its_file() {
 }
 
 #[test]
+fn the_statistics_count_the_memtable_that_a_pinned_value_keeps() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path(), Compression::None);
+    let memory = || engine.stats().sum(|shard| shard.memory_bytes);
+    (0..200).for_each(|key| put(&engine, &[key], &[key; 10_000]));
+    let pinned = engine.client().get_pinned(KS, &[7]).unwrap();
+    engine.checkpoint().unwrap();
+    assert!(memory() > 2_000_000, "{}", memory());
+    drop(pinned);
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while memory() > 1_000_000 {
+        assert!(Instant::now() < deadline, "{}", memory());
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+#[test]
 fn a_short_pinned_value_is_a_copy() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), Compression::None);

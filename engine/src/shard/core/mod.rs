@@ -13,8 +13,8 @@ mod writing;
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use corering_base::error::{Error, Poisoned, Result, Stage};
 use corering_base::ids::{CommitTs, Keyspace, Lsn, ShardId};
@@ -31,7 +31,7 @@ use corering_lsm::collection::recent::{CacheTicket, CollectionCache};
 use corering_lsm::range_tombstones::RangeTombstones;
 use corering_lsm::read_state::ReadState;
 use corering_lsm::table_set::TableSet;
-use corering_lsm::{KeyCounter, KeyOrder, MemWriter};
+use corering_lsm::{KeyCounter, KeyOrder, MemWriter, Memtable};
 use corering_runtime::Clock;
 use corering_txn::TxError;
 use corering_txn::key_locks::{KeyGrant, KeyLocks, TxNumber};
@@ -144,6 +144,8 @@ pub struct ShardCore {
     /// The log position at which the active memtable started.
     pub(super) memory_from: Lsn,
     pub(super) sealed: VecDeque<SealedMemtable>,
+    /// Flushed memtables that pinned values may keep.
+    pub(super) pinned: Vec<Weak<Memtable>>,
     pub(super) tables: Arc<TableSet>,
     pub(super) range_tombstones: RangeTombstones,
     pub(super) snapshots: Arc<Snapshots>,
@@ -258,6 +260,7 @@ impl ShardCore {
             memory,
             memory_from,
             sealed,
+            pinned: Vec::new(),
             tables,
             range_tombstones,
             snapshots,
