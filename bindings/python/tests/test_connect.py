@@ -46,6 +46,17 @@ def test_redis_clients_see_the_same_keys_and_not_the_directory(server: Server, t
             db.put(b"k", b"", keyspace=0xFE00)
 
 
+def test_an_estimate_has_the_members_of_large_collections(server: Server) -> None:
+    members = [f"{number:050}" for number in range(3000)]
+    server.command("HSET", "hash", *(word for member in members for word in (member, "")))
+    server.command("SADD", "set", *members)
+    server.command("RPUSH", "list", *members)
+    server.command("ZADD", "zset", *(word for member in members for word in ("1", member)))
+    with corering.connect(server.url) as db:
+        for key in (b"hash", b"set", b"list", b"zset"):
+            assert 120_000 < db.estimate(prefix=key).bytes < 190_000, key
+
+
 @pytest.mark.parametrize("is_grown", [False, True])
 def test_a_multi_get_beyond_the_servers_reply_memory_is_refused(tmp_path: Path, is_grown: bool) -> None:
     with grown(tmp_path / "db") if is_grown else contextlib.closing(Server(tmp_path / "db")) as server:

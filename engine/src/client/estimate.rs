@@ -3,10 +3,14 @@
 use corering_base::error::Result;
 use corering_base::ids::{Keyspace, Kind};
 use corering_base::value::ValueRef;
-use corering_lsm::collection::Bytes;
+use corering_format::page::Stub;
+use corering_lsm::collection::{Bytes, Collection, PagesOf, View};
 use corering_lsm::estimate::sample_range;
 
 use super::{Client, ScanRange, Snapshot};
+
+/// The members of a large collection that are measured.
+const MEMBER_SAMPLES: u64 = 8;
 
 /// The approximate size of a key range; see [`Client::estimate`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -14,8 +18,8 @@ use super::{Client, ScanRange, Snapshot};
 pub struct Estimate {
     /// The number of keys.
     pub keys: u64,
-    /// The sum of the lengths of these keys and their values, uncompressed. Of a collection, only
-    /// the part that is stored under its key counts.
+    /// The sum of the lengths of these keys and their values, uncompressed. That of a large
+    /// collection is extrapolated from a few members.
     pub bytes: u64,
 }
 
@@ -62,8 +66,29 @@ impl Client {
             Kind::PIECES => {
                 self.look_at(snapshot, key, |look| Bytes::of(look, keyspace, key, stored).map(|bytes| bytes.len()))??
             }
+            kind if (Kind::FIRST_COLLECTION..Kind::REFERENCE).contains(&kind) => {
+                // Damaged pages count as empty, like the keys of a damaged block.
+                let members = self.look_at(snapshot, key, |look| bytes_in_pages(look, keyspace, key, stored.bytes));
+                stored.bytes.len() + members.ok().and_then(Result::ok).unwrap_or(0)
+            }
             _ => stored.bytes.len(),
         };
         Ok((key.len() + len) as u64)
     }
+}
+
+/// The approximate length of a collection's members, unless they are part of its `value`.
+fn bytes_in_pages(view: &dyn View, keyspace: Keyspace, key: &[u8], value: &[u8]) -> Result<usize> {
+    let pages = PagesOf::new(view, keyspace, key, value);
+    // A second tree is an index, or has few entries.
+    let members = Collection::open(value, &pages)?.tree(0)?;
+    if members.is_small() && Stub::decode(value).is_none() {
+        return Ok(0);
+    }
+    let mut bytes = 0;
+    for sample in 0..MEMBER_SAMPLES {
+        let rank = (2 * sample + 1) * members.len() / (2 * MEMBER_SAMPLES);
+        bytes += members.at(rank)?.map_or(0, |(key, value)| key.len() + value.len());
+    }
+    Ok(bytes * members.len() as usize / MEMBER_SAMPLES as usize)
 }
