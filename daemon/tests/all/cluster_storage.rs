@@ -426,12 +426,18 @@ fn a_leader_commits_no_loss_of_what_another_voter_has() {
 
 #[test]
 fn the_only_voter_skips_a_lost_message() {
-    let mut cluster = Cluster::unstarted(&["--compression", "none"]);
+    let mut cluster = Cluster::unstarted(&["--compression", "lz4"]);
     cluster.start(0, &[]);
-    Client::connect(cluster.port(0)).cmd(&format!("MQ.SEND q MARKED{}", "x".repeat(20_000)));
     cluster.invitation("start");
-    damage_marked_blocks(&cluster.dir(0));
-    until("it is a dead letter", || call(&cluster, &["MQ.RECEIVE", "q"]).as_array().is_some_and(<[Value]>::is_empty));
+    for write in ["MQ.SEND q SENT#", "MQ.PREPARE p order-7 PREPARED# CHECKAFTER 1", "SAVE"] {
+        assert!(!Client::connect(cluster.port(0)).cmd(&write.replace('#', &"x".repeat(20_000))).is_error());
+    }
+    ["SENTx", "PREPAREDx"].iter().for_each(|word| damage_blocks_with(&cluster.dir(0), word));
+    for (take, queue, reason) in [("MQ.RECEIVE", "q", "is damaged"), ("MQ.CHECK", "p", "prepared as order-7")] {
+        until("it is skipped", || call(&cluster, &[take, queue]).as_array().is_some_and(<[Value]>::is_empty));
+        let letters = crate::cluster_groups::text(&call(&cluster, &["MQ.DEAD", queue]));
+        assert!(letters.contains(reason), "{queue}: {letters:?}");
+    }
 }
 
 #[test]

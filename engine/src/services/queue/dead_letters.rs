@@ -17,11 +17,14 @@ impl QueueStore<'_, '_> {
     /// Adds a message that has left the index.
     pub(super) fn add_dead_letter(&mut self, id: u64, delivery: &Delivery, reason: &[u8]) -> Result<()> {
         self.release_key(id, delivery)?;
+        self.record_death(id, &Death { attempts: delivery.attempts, reason: reason.to_vec() })
+    }
+
+    pub(super) fn record_death(&mut self, id: u64, death: &Death) -> Result<()> {
         self.header.dead_lettered += 1;
         if planted(Canary::DropDeadLetter) {
             return Ok(());
         }
-        let death = Death { attempts: delivery.attempts, reason: reason.to_vec() };
         self.schedule(DEAD, 0, &id.to_be_bytes(), &death.encode())
     }
 

@@ -7,7 +7,7 @@ use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 
 use super::QueueStore;
-use super::format::{DECISIONS, Outgoing, PREPARED, Prepared, UNDECIDED};
+use super::format::{DECISIONS, Death, Outgoing, PREPARED, Prepared, UNDECIDED};
 use super::types::{Sent, Undecided};
 use crate::services::Refusal;
 use crate::services::limits::REPLY_BYTES;
@@ -81,6 +81,10 @@ impl QueueStore<'_, '_> {
             let Some(mut prepared) = self.get_intact::<Prepared>(PREPARED, &id)? else {
                 let error = self.namespace.damaged("a prepared message is lost");
                 tracing::error!(transaction = %id.escape_ascii(), "{error}");
+                self.header.last_id += 1;
+                let reason =
+                    [b"the message is lost, because its data is damaged; it was prepared as ", &id[..]].concat();
+                self.record_death(self.header.last_id, &Death { attempts: 0, reason })?;
                 continue;
             };
             (prepared.check_at_ms, prepared.checks) = (self.now_ms + visibility_ms, prepared.checks.saturating_add(1));
