@@ -29,6 +29,8 @@ def test_keys_are_held_until_the_decision(db: corering.Database) -> None:
     with pytest.raises(corering.BusyError, match="prepared"):
         db.get(b"count")
     with pytest.raises(corering.BusyError, match="prepared"):
+        db.multi_get([b"read", b"count"])
+    with pytest.raises(corering.BusyError, match="prepared"):
         db.put(b"read", b"")
     with pytest.raises(corering.ConflictError), db.transaction() as tx:
         tx.put(b"count", b"")

@@ -64,10 +64,17 @@ impl View<'_> {
                     client
                         .load_keys(&*session.executor, keyspace, &keys[at..keys.len().min(at + LOADS_AT_ONCE)])
                         .await?;
-                    view.get(session, keyspace, key).await?
+                    view.get(session, keyspace, key).await
                 }
-                (value, _) => value?,
+                (value, _) => value,
             };
+            let value = value.map_err(|error| match (error, self) {
+                // The caller has no snapshot to give up.
+                (engine::Error::Tx(engine::TxError::Kept { .. }), View::Latest(_) | View::Replica(_)) => {
+                    engine::prepared::INTENT_CONFLICT
+                }
+                (error, _) => error,
+            })?;
             check_room(out.len(), max)?;
             session.admit_value(key, value)?.encode(&mut out);
         }
