@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import array
+import datetime
 import random
 import threading
+import time
 import tracemalloc
 
 import corering
@@ -44,6 +46,20 @@ def test_keyspaces_expiries_and_repeated_keys(db: corering.Database) -> None:
             load.put(b"late", b"")
     assert [(key, value.data, bool(value.expires_at)) for key, value in db.scan(full=True)] == [(b"a", b"last", False), (b"b", b"", True)]
     assert other == {b"a": b"other"}
+
+
+def test_a_ttl_runs_by_the_clock_of_the_database(db: corering.Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    now, fixed = time.time(), datetime.datetime(2100, 1, 1, tzinfo=datetime.timezone.utc)
+    monkeypatch.setattr(time, "time_ns", lambda: int((now - 86400) * 1e9))
+    with db.load() as load:
+        load.put(b"over", b"", ttl=0.001)
+        load.put(b"ttl", b"", ttl=3600)
+        load.put(b"plain", b"")
+        load.put(b"fixed", b"", expires_at=fixed)
+        time.sleep(0.01)
+    expiries = {key: value.expires_at for key, value in db.scan(full=True)}
+    assert abs(expiries.pop(b"ttl").timestamp() - now - 3600) < 600
+    assert expiries == {b"plain": None, b"fixed": fixed}
 
 
 @pytest.mark.parametrize("bad", [b"", b"~" * 70000], ids=["unsorted", "oversized"])

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 _CHUNK_BYTES = 1 << 20
 #: What an entry counts towards a chunk's size, besides its key and value.
 _ENTRY_BYTES = 128
+_LONG_AGO_MS = 1
 #: How often a commit reports its progress.
 PROGRESS_SECONDS = 0.1
 
@@ -75,6 +76,8 @@ class Chunk:
         self.cells: list[bytes] = []
         #: Expiry times by the index of the entry.
         self.expiries: dict[int, int] = {}
+        #: Likewise the ends of ttls, by the monotonic clock: the database may have another time than this machine.
+        self.ttl_ends: dict[int, int] = {}
         self.size = 0
 
 
@@ -140,12 +143,15 @@ class LoadBase:
         key, value, number = as_bytes(key), as_value(value), keyspace_number(keyspace, self._database._db)
         if ttl is not None and expires_at is not None:
             raise ValueError("pass either ttl or expires_at, not both")
-        expiry = unix_ms(expires_at) if expires_at is not None else 0 if ttl is None else time.time_ns() // 10**6 + milliseconds(ttl)
+        expiry = 0 if expires_at is None else unix_ms(expires_at)
+        ttl_end = None if ttl is None else time.monotonic_ns() // 10**6 + milliseconds(ttl)
         chunk, full = self._chunk, None
         if chunk.keyspace != number or chunk.size >= _CHUNK_BYTES:
             full, chunk = self._take_chunk(number), self._chunk
         if expiry:
             chunk.expiries[len(chunk.cells) // 2] = expiry
+        elif ttl_end is not None:
+            chunk.ttl_ends[len(chunk.cells) // 2] = ttl_end
         chunk.cells += (key, value)
         chunk.size += len(key) + len(value) + _ENTRY_BYTES
         return full
@@ -172,14 +178,29 @@ class LoadBase:
         if not chunk.cells:
             return
         count = len(chunk.cells) // 2
+        if chunk.ttl_ends:
+            self._put_each(chunk)
+        else:
+            self._put_all(chunk)
+        size = chunk.size - count * _ENTRY_BYTES
+        self._known = replace(self._known, entries=self._known.entries + count, bytes=self._known.bytes + size)
+
+    def _put_each(self, chunk: Chunk) -> None:
+        options, cells = write_options(1, None, None, chunk.keyspace), iter(chunk.cells)
+        for index, (key, value) in enumerate(zip(cells, cells)):
+            end = chunk.ttl_ends.get(index)
+            options.ttl_ms = 0 if end is None else max(end - time.monotonic_ns() // 10**6, 0)
+            options.expires_at_ms = chunk.expiries.get(index, 0) if end is None or options.ttl_ms else _LONG_AGO_MS
+            self._database._check(lib.corering_load_put(self._load, key, len(key), value, len(value), options))
+
+    def _put_all(self, chunk: Chunk) -> None:
+        count = len(chunk.cells) // 2
         lens = ffi.from_buffer("uint64_t[]", array("Q", map(len, chunk.cells)))
         expiries = ffi.new("uint64_t[]", count)
         for index, expiry in chunk.expiries.items():
             expiries[index] = expiry
         options = write_options(None, None, None, chunk.keyspace)
-        data = b"".join(chunk.cells)
-        self._database._check(lib.crpy_load_put(self._load, data, lens, expiries, count, options))
-        self._known = replace(self._known, entries=self._known.entries + count, bytes=self._known.bytes + len(data))
+        self._database._check(lib.crpy_load_put(self._load, b"".join(chunk.cells), lens, expiries, count, options))
 
     @contextlib.contextmanager
     def _failing(self) -> Iterator[None]:
