@@ -75,11 +75,14 @@ impl TableManager {
         table: TableWriter,
     ) -> LocalFuture<'static, Result<(Run, WriteBuffers)>> {
         let (executor, fs, dir) = (Rc::clone(executor), Arc::clone(&self.home.fs), self.paths.tables.clone());
-        let (db_id, shard) = (self.home.db_id, self.shard);
+        let (db_id, shard, verifies_reads) = (self.home.db_id, self.shard, self.home.options.verify_reads);
         Box::pin(async move {
             let (meta, buffers) = table.finish_for_reuse().await?;
             let open = move || {
                 let table = open_table_lazily(&*fs, &dir, db_id, shard, &meta)?;
+                if verifies_reads {
+                    table.verify_reads();
+                }
                 // Temporary runs must not use up the budget, so the first reader loads the index.
                 table.check_index().map(|()| table)
             };
