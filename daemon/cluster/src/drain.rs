@@ -143,8 +143,15 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let number = target.node;
     if target.id == status.id {
         let successor = leadership_transfer::best_successor(node, &status).filter(|successor| !is_drained(successor));
-        let successor = successor
-            .ok_or_else(|| Refusal::Refused(format!("no other node can take over leadership from node {number}")))?;
+        let successor = successor.ok_or_else(|| {
+            let cause = |it: &Member| match is_drained(it) {
+                true => format!("; node {} is drained", it.node),
+                false => format!("; node {} {}", it.node, members::describe_missing(node, it)),
+            };
+            let causes =
+                String::from_iter(status.members.iter().filter(|it| it.is_voter && it.id != target.id).map(cause));
+            Refusal::Refused(format!("no other node can take over leadership from node {number}{causes}"))
+        })?;
         if !leadership_transfer::has_applied_log(node, &status, successor) {
             return Err(Refusal::Wait(
                 "the other voters are still applying their logs, so none can take over".to_owned(),

@@ -56,14 +56,16 @@ pub fn import(settings: &Settings, import: Import) -> Result<ImportReport, Failu
     let limits = Settings { memory, proto_max_bulk_len, client_query_buffer_limit, ..Settings::default() };
     let (control, events) = ControlSender::new();
     let mut process = ProcessState::new(limits, LevelHandle::none(), String::new(), control, events)?;
-    let engine = Engine::open(dir, settings.engine_options())?;
+    let clean_up = || {
+        if !had_database && destroy::destroy(dir).is_ok() && !had_directory {
+            let _ = std::fs::remove_dir(dir);
+        }
+    };
+    let engine = Engine::open(dir, settings.engine_options()).inspect_err(|_| clean_up())?;
     let shared = process.new_server(engine.clone(), engine.shard_count(), None);
     let imported = check_empty(&shared).and_then(|()| load_files(&shared, import));
     let closed = engine.checkpoint().and(engine.close());
-    if imported.is_err() && !had_database && destroy::destroy(dir).is_ok() && !had_directory {
-        let _ = std::fs::remove_dir(dir);
-    }
-    let report = imported?;
+    let report = imported.inspect_err(|_| clean_up())?;
     Ok(closed.map(|()| report)?)
 }
 

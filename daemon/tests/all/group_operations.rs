@@ -204,7 +204,7 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     damage_largest_table(&backup.join("08192/tables"));
     assert!(tool(2, &["check"], &[&backup]).contains("08192/tables"));
     tool(2, &["restore"], &[&backup, &salvaged]);
-    tool(2, &["salvage"], &[&backup, &salvaged]);
+    assert!(tool(2, &["salvage"], &[&backup, &salvaged]).contains("08192/tables"));
     tool(0, &["check"], &[&salvaged]);
     let server = Server::start_in(&salvaged, &[]);
     assert_limits_are_current(&server);

@@ -41,6 +41,10 @@ const SHOWN_KEY_LEN: usize = 256;
 pub struct SourceTable(Option<Arc<Table>>);
 
 impl SourceTable {
+    pub fn path(&self) -> Option<&Path> {
+        self.0.as_ref().map(|table| table.path())
+    }
+
     /// Fails if it is damaged, because [`Gap::covers`] may then have covered intact keys.
     fn filter(&self) -> Result<Option<BloomRef<'_>>> {
         self.0.as_ref().map(|table| table.intact_filter()).transpose()

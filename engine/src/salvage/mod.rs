@@ -169,7 +169,9 @@ fn salvage_groups(
     let copier = TableCopier::urgent(InlineExecutor::executor(), &host.clock());
     let merged = futures_lite::future::block_on(merge_groups(&copier, fs, &groups, &host, false))?;
     drop(target_lock);
-    merged.gaps.iter().for_each(|gap| losses.add_gap(fs.root(), 0, "a block is damaged", gap));
+    for gap in &merged.gaps {
+        losses.add_gap(gap.source.path().unwrap_or(&fs.root()), 0, "a block is damaged", gap);
+    }
     let keys = audit_target(to, key, &Vec::from_iter(merged.keyspaces.take()), &mut losses)?;
     marker.end()?;
     Ok(SalvageReport { shards: merged.report.shards, keys, losses: losses.list })
