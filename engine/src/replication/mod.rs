@@ -41,6 +41,8 @@ pub use monitor::HealthMonitor;
 pub use reads::{FollowerReader, Freshness, ReadLevel, ReplicaReads};
 pub use snapshot::{ReceivedSnapshot, fetch_snapshot, has_replica, receive_snapshot, send_snapshot, serve_snapshot};
 pub use snapshot_progress::{SnapshotTransfer, TransferProgress};
+#[doc(hidden)]
+pub use sole_voter::is_half_done;
 pub use sole_voter::{TERM_GAP, make_sole_voter};
 pub use space::fit_to_disk;
 pub use split::{is_split, stored_slots};

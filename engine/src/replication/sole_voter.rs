@@ -40,8 +40,7 @@ pub async fn make_sole_voter(
 ) -> Result<()> {
     let fs = host.fs();
     let mut staging = staging_dir(&RaftStore::peek_record(&fs)?);
-    let exists = fs.exists(&staging).map_err(|error| Error::io("look for", dir.join(&staging), error))?;
-    if !exists || RaftStore::peek_record(&host.fs_at(&dir.join(&staging))?).is_err() {
+    if !is_half_done(&**host, dir)? {
         let (record, bootstrap) = apply_log(host, options, executor, child_host).await?;
         staging = staging_dir(&record);
         bootstrap.create_with(&host.fs_at(&dir.join(&staging))?, record.algorithm)?;
@@ -50,6 +49,13 @@ pub async fn make_sole_voter(
     // A leftover directory does no harm.
     let _ = fs.remove_dir(&staging.join(ENTRIES_DIR)).and_then(|()| fs.remove_dir(&staging));
     sync_dir(&fs, Path::new(""))
+}
+
+/// Whether [`make_sole_voter`] was interrupted after it had prepared the new Raft state.
+pub fn is_half_done(host: &dyn Host, dir: &Path) -> Result<bool> {
+    let (fs, staging) = (host.fs(), staging_dir(&RaftStore::peek_record(&host.fs())?));
+    let exists = fs.exists(&staging).map_err(|error| Error::io("look for", dir.join(&staging), error))?;
+    Ok(exists && RaftStore::peek_record(&host.fs_at(&dir.join(&staging))?).is_ok())
 }
 
 /// Where the new Raft state is prepared. Each opening of the old log makes it obsolete.

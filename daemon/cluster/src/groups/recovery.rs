@@ -72,6 +72,13 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<Vec<G
         })?;
         done.push(group);
     }
+    // Another node may have a newer replica of such a group, so only the operator can name it.
+    for group in stored()?.iter().filter(|group| !done.contains(group) && !known.contains(&group.to_string())) {
+        exit::warn(&format!(
+            "a split in the log has added a replica of group {group}. If that group has no quorum either, compare its replicas \
+             with `corering stat`, and run this command with `--group {group}` on the newest"
+        ));
+    }
     drop(lock);
     // The node would otherwise go on waiting for a snapshot of the group that it now leads.
     if done.contains(&GroupId::ROOT) && NodeIdentity::load_or_create(dir)?.needs_rebuild {

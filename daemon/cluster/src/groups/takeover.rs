@@ -46,6 +46,12 @@ impl Takeovers {
     /// A replica that cannot be read is left out: it does not vote.
     pub fn read(dir: &NodeDir, control: ControlSender) -> Takeovers {
         let read = |(group, host): (GroupId, Arc<dyn Host>)| {
+            if is_half_done(&*host, &host.fs().root()).unwrap_or(false) {
+                tracing::error!(
+                    "`corering cluster alone` was interrupted for group {group}, whose Raft log may now seem damaged: stop this \
+                     node, and repeat the command"
+                );
+            }
             takeover(group, RaftStore::peek_record(&host.fs()).ok()?.hard_state.term, &stored_members(&*host).ok()?)
         };
         let root = dir.host().ok().map(|host| (GroupId::ROOT, host));
