@@ -49,6 +49,8 @@ pub use {
 };
 
 pub use backup::{BackupOptions, BackupReport, RestoreOptions, RestoreReport};
+#[doc(hidden)]
+pub use client::CatalogCopy;
 pub use client::{
     Acquire, Client, Committed, Counting, Cursor, DeleteIf, Estimate, Fate, ForkedReader, Isolation, KEYSPACE_NAME_MAX,
     Keys, Load, LoadMonitor, LoadOrder, LoadPhase, LoadProgress, LockCursor, LockFilter, LockHandle, Look, Made,

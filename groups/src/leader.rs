@@ -12,7 +12,7 @@ use corering_engine::event::Event;
 use corering_engine::mailbox::Mailbox;
 use corering_engine::raft::{FeatureLevel, LogIndex, Member, RaftGroup, RaftNode, RaftStatus, ReplicaId, Term};
 use corering_engine::replication::format::split::SplitEntry;
-use corering_engine::replication::serve_snapshot;
+use corering_engine::replication::{TERM_GAP, serve_snapshot};
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::{Executor, LocalFuture};
 use corering_engine::slots::{SLOTS, SlotRange};
@@ -48,6 +48,8 @@ pub struct Leader {
     pub client: Client,
     /// Set together with `participant`.
     pub key_waits: OnceLock<Box<dyn crate::KeyWaits>>,
+    /// Only the root group's is used.
+    pub catalog_repair: Mutex<CatalogRepair>,
     pub(crate) key_claims: crate::key_claims::KeyClaims,
     pub(crate) raft: Arc<RaftNode>,
     pub(crate) maintenance: Maintenance,
@@ -65,6 +67,15 @@ pub struct Leader {
     is_flushing: AtomicBool,
     pub(crate) is_split_blocked: AtomicBool,
     pub(crate) split_refusal: Mutex<Option<String>>,
+}
+
+/// How far the groups' named keyspaces have been compared.
+#[derive(Default)]
+pub struct CatalogRepair {
+    /// The [recoveries](Groups::recoveries) before the last complete comparison.
+    pub covers: Vec<(GroupId, u64)>,
+    /// The earliest time of the next, by the engine's monotonic clock.
+    pub due_ms: u64,
 }
 
 /// Why a leader closes its engine.
@@ -85,6 +96,7 @@ impl Leader {
             term,
             client: engine.client(),
             key_waits: OnceLock::new(),
+            catalog_repair: Mutex::default(),
             key_claims: Default::default(),
             engine,
             raft: Arc::clone(&local.raft),
@@ -135,6 +147,14 @@ impl Groups {
     /// Whether an attempt to [grow](Groups::grow) has found all voters ready, and now waits for the disk.
     pub fn is_flushing_to_grow(&self) -> bool {
         self.root.leader().is_some_and(|leader| leader.is_flushing.load(Ordering::SeqCst))
+    }
+
+    /// The groups that have gone on without their quorums, and how often.
+    pub fn recoveries(&self) -> Vec<(GroupId, u64)> {
+        let root = (GroupId::ROOT, self.root.raft.status().term);
+        let view = self.view.lock();
+        let terms = view.groups.iter().map(|(id, group)| (*id, group.term)).chain([root]);
+        terms.map(|(id, term)| (id, term.0 / TERM_GAP)).filter(|(_, count)| *count > 0).collect()
     }
 
     /// Whether a group with these slots may lose or discard a replica (law 20).

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use corering_groups::{CallError, DecisionRecord, join_all};
 
-use super::{Span, Step, decode, is_unavailable};
+use super::{Span, Step, decode, is_unavailable, unavailable};
 use crate::Result;
 use crate::engine::Committed;
 use crate::engine::prepared::{check_name, is_intent_conflict};
@@ -92,6 +92,10 @@ impl Span {
         let mut groups = self.groups_of(None).await?;
         groups.push(self.home_group());
         self.run_in::<usize>(&groups, step).await?;
+        // Only now is a group known that has just been recovered.
+        if self.group.may_have_unequal_catalogs() {
+            return Err(self.abort(unavailable()));
+        }
         self.needs_commit = true;
         let committed = self.finish(None, None).await?;
         // No intent keeps a group that has not resolved it from misjudging the keyspace's number.

@@ -68,6 +68,8 @@ impl Group {
                 encoded(resolved.version.unwrap_or_default())
             }
             Query::OccupiedKeyspaces => encoded(Vec::from_iter(client.occupied_keyspaces()?.iter().copied())),
+            Query::Catalog => encoded(client.catalog_copy().await?),
+            Query::AdoptCatalog { copy } => encoded(client.adopt_catalog(copy).await?),
             Query::EnforceCacheLimit { keyspace } => {
                 self.await_resolves(executor).await;
                 encoded(client.enforce_cache_limit(keyspace).await?)

@@ -2,7 +2,7 @@
 
 use crate::engine::slots::SlotRange;
 use crate::engine::{
-    CacheLimit, Keyspace, Savepoint, ScanRange, SessionId, TransactionId, TransactionOptions, wire_structs,
+    CacheLimit, CatalogCopy, Keyspace, Savepoint, ScanRange, SessionId, TransactionId, TransactionOptions, wire_structs,
 };
 use crate::protocol::{TxOp, message};
 use crate::service::ServiceOp;
@@ -74,5 +74,7 @@ message! {
         7 => OccupiedKeyspaces,
         8 => AwaitSessionEnd { id: SessionId },
         9 => EnforceCacheLimit { keyspace: Keyspace },
+        10 => Catalog,
+        11 => AdoptCatalog { copy: CatalogCopy },
     }
 }

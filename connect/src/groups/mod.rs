@@ -6,6 +6,7 @@
 #![allow(clippy::unit_arg)] // an empty result is encoded like any other
 
 mod cache_limits;
+mod catalogs;
 mod commit;
 mod cursor;
 mod draft;

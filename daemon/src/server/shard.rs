@@ -24,6 +24,7 @@ use super::node::requests;
 use super::node::thread::NodeThread;
 use super::sockets::{PROTECTED, is_denied};
 use super::threads::{ConsoleConnection, MigratingConnection, ServingThreads};
+use crate::command::spanning::library::group_of;
 use crate::connection::handle::{Connection, Phase};
 use crate::connection::registry::{ClientFlags, ClientInfo};
 use crate::connection::session::MigratedSession;
@@ -336,6 +337,11 @@ impl ShardServer {
             if shared.group.is_some() {
                 // A change of the settings reaches only the root group by itself.
                 shared.services.configure_eviction(client);
+            } else if let Some(root) = group_of(shared) {
+                root.repair_catalogs(
+                    executor,
+                    |error| tracing::warn!(%error, "cannot compare the groups' named keyspaces after `cluster alone`"),
+                );
             }
         }
     }

@@ -4,6 +4,11 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use corering_connect::Connection;
+use corering_engine::raft::store::RaftStore;
+use corering_engine::runtime::Host as _;
+use corering_engine::runtime::host::Machine;
+
 use crate::cluster_groups::{admin, expect, text};
 use crate::cluster_membership::{copy_of, restore_from};
 use crate::common::cluster::Cluster;
@@ -120,6 +125,99 @@ fn an_outdated_node_cannot_make_itself_the_only_voter_beside_newer_replicas() {
     cluster.start(2, &[]);
     until("the write is there", || !Client::connect(cluster.port(2)).cmd("MGET a b").is_error());
     expect(&mut Client::connect(cluster.port(2)), "MGET a b => new new");
+}
+
+#[test]
+fn a_recovered_group_gets_the_keyspaces_that_it_has_missed() {
+    for stale in ["8192", "root"] {
+        let mut cluster = two_groups(&[]);
+        let url = format!("corering://127.0.0.1:{}", cluster.port(0));
+        let connect = || Connection::connect(&url, Default::default()).unwrap();
+        let open = |db: &Connection, name: &str| db.keyspace(name).wait().unwrap();
+        let put =
+            |db: &Connection, keyspace, key: &[u8]| db.put(keyspace, key, b"v", Default::default()).wait().is_ok();
+        let db = connect();
+        let (dropped, again) = (open(&db, "dropped"), open(&db, "again"));
+        assert!(put(&db, dropped, b"a") && put(&db, again, b"a"));
+        Client::connect(cluster.port(0)).ok("CACHE.LIMIT 0 1000000 allkeys-lru");
+        until("node 2 has them", || cluster.lag(2) == Some(0));
+        cluster.stop(2);
+        for name in ["dropped", "again"] {
+            until("it is dropped", || db.drop_keyspace(name).wait().is_ok());
+        }
+        let (created, again) = (open(&db, "created"), open(&db, "again"));
+        assert!(put(&db, created, b"b"));
+        Client::connect(cluster.port(0)).ok("CACHE.LIMIT 0 NONE");
+        (0..2).for_each(|node| cluster.stop(node));
+        tool(0, &["cluster", "alone", "--group", stale], &[&cluster.dir(2)]);
+        (0..3).rev().for_each(|node| cluster.start(node, &[]));
+        await_status(&cluster, "1 of 3 voters can fail");
+
+        let db = connect();
+        until("a keyspace is created", || db.keyspace("next").wait().is_ok());
+        let next = open(&db, "next");
+        let names = [("again", again), ("created", created), ("next", next)].map(|(name, it)| (name.into(), it));
+        assert_eq!(db.keyspaces().unwrap(), names, "{stale}");
+        assert!(put(&db, open(&db, "created"), b"a") && !put(&db, dropped, b"a"), "{stale}");
+        assert!(db.drop_keyspace("next").wait().unwrap());
+        let keys = [created, again].map(|it| db.multi_get(None, it, &[b"a", b"b"]).unwrap().iter().flatten().count());
+        assert_eq!(keys, [2, 0], "{stale}");
+        until("the limit is gone", || text(&Client::connect(cluster.port(0)).cmd("CACHE.STATS")).is_empty());
+    }
+}
+
+#[test]
+fn a_recovery_names_the_group_that_a_split_in_the_log_adds() {
+    let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
+    admin(&cluster, &["grow"]);
+    let (dir, port) = (cluster.dir(0), cluster.port(0).to_string());
+    // A file in the place of the new replica keeps the node from applying the split.
+    let obstacle = dir.join("groups/08192");
+    std::fs::write(&obstacle, "").unwrap();
+    let mut split = Command::new(env!("CARGO_BIN_EXE_corering"));
+    let mut split = split.args(["cluster", "split", "0", "--port", &port]).stderr(Stdio::null()).spawn().unwrap();
+    until("the split fails", || cluster.nodes[0].as_ref().unwrap().log_text().contains("groups/08192"));
+    split.kill().and_then(|()| split.wait()).unwrap();
+    cluster.nodes[0] = None;
+    std::fs::remove_file(obstacle).unwrap();
+    let alone = |groups| tool(0, &["cluster", "alone", "--group", groups], &[&dir]);
+    assert!(alone("0").contains("has added a replica of group 8192"));
+    assert!(!alone("8192").contains("has added"));
+}
+
+#[test]
+fn a_start_names_an_interrupted_recovery() {
+    let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
+    admin(&cluster, &["grow"]);
+    cluster.stop(0);
+    let dir = cluster.dir(0).join("groups/00000");
+    let record = RaftStore::peek_record(&Machine::new(&dir, false).unwrap().fs()).unwrap();
+    let staging = dir.join(format!("alone-{}-{}", record.hard_state.term, record.epoch));
+    std::fs::create_dir(&staging).unwrap();
+    std::fs::copy(dir.join("member"), staging.join("member")).unwrap();
+    let log = cluster.launch(0, &[]).map_or_else(|(_, log)| log, |node| node.log_text());
+    assert!(log.contains("was interrupted for group 0"), "{log}");
+}
+
+#[test]
+fn a_restore_issues_higher_tokens_than_the_recoveries_after_its_backup() {
+    let token = |port| {
+        let mut client = Client::connect(port);
+        until("a session opens", || !client.cmd("SESSION.OPEN TTL 600000").is_error());
+        client.cmd("LOCK.ACQUIRE lock").as_array().unwrap()[0].as_integer().unwrap()
+    };
+    let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
+    let [backup, restored] = ["backup", "restored"].map(|name| cluster.dir(0).with_file_name(name));
+    admin(&cluster, &["grow"]);
+    admin(&cluster, &["backup", backup.to_str().unwrap()]);
+    cluster.stop(0);
+    (0..7).for_each(|_| _ = tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(0)]));
+    cluster.start(0, &[]);
+    until("it serves", || !Client::connect(cluster.port(0)).cmd("SET lock 1").is_error());
+    tool(0, &["restore"], &[&backup, &restored]);
+    let server = Server::start_in(&restored, &[]);
+    let (recovered, restored) = (token(cluster.port(0)), token(server.port));
+    assert!(recovered < restored, "{recovered}, then {restored}");
 }
 
 /// Leaves group 8192 with one replica, on node 0. All nodes run.

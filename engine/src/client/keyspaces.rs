@@ -26,7 +26,7 @@ pub const NAMED_KEYSPACES_MAX: usize =
     (Keyspace::FIRST_INTERNAL.0 - Keyspace::FIRST_NAMED.0) as usize - Keyspace::OF_DAEMON.len();
 
 /// A number must not be used before its name is durable.
-fn durable() -> WriteOptions {
+pub(super) fn durable() -> WriteOptions {
     WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() }
 }
 
@@ -37,7 +37,7 @@ fn check_name(name: &[u8]) -> Result<()> {
     }
 }
 
-fn damaged(damage: Damage) -> Error {
+pub(super) fn damaged(damage: Damage) -> Error {
     damage.in_file(std::path::Path::new("the catalog of keyspaces"), 0)
 }
 
@@ -45,7 +45,7 @@ fn number_of(tx: &Tx<'_>, name: &[u8]) -> Result<Option<Keyspace>> {
     tx.get(CATALOG, &name_key(name))?.map(|value| decode_number(value.bytes).map_err(damaged)).transpose()
 }
 
-fn put(tx: &mut Tx<'_>, key: &[u8], value: &[u8]) -> Result<()> {
+pub(super) fn put(tx: &mut Tx<'_>, key: &[u8], value: &[u8]) -> Result<()> {
     tx.put(CATALOG, key, value, Kind::BYTES, Expiry::NEVER)
 }
 

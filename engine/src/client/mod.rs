@@ -5,6 +5,7 @@
 
 mod cache_limits;
 pub(crate) mod calls;
+mod catalog_copy;
 mod cold_reads;
 mod commit;
 mod count;
@@ -37,6 +38,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
+pub use catalog_copy::CatalogCopy;
 pub use cold_reads::KeyRead;
 pub use commit::Fate;
 pub use count::Counting;
