@@ -2,15 +2,17 @@
 //!
 //! Guards: a node names such replicas before it sends any Raft frame, and in each health check, which
 //! spreads users and removals. A peer that knows a leader from before their jump in terms refuses both.
-//! If such a group still has only one voter, the node stops. Both sides keep their data.
+//! If such a group still has only one voter, the node stops. Of two nodes that were made the only voter
+//! of one group, the one that has started later stops. Both sides keep their data.
 //! Does not: protect a group that has no leader when the two meet.
 
 use std::io;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Instant;
 
 use corering_engine::Error;
 use corering_engine::raft::store::RaftStore;
-use corering_engine::raft::{Member, RaftGroup as _, Term};
+use corering_engine::raft::{Member, RaftGroup as _, ReplicaId, Term};
 use corering_engine::replication::{TERM_GAP, is_half_done};
 use corering_engine::runtime::Host;
 use corering_groups::GroupId;
@@ -26,12 +28,13 @@ const HAS_LEADER: &str = "has not lost its quorum";
 /// So that they fit into a message. One objection is enough.
 const NAMED_MAX: usize = 64;
 
-/// A group's number, its term, and the nodes of its voters.
-type Takeover = (u16, u64, Vec<u16>);
+/// A group's number, its term, the nodes of its voters, and whether this replica is the only one.
+type Takeover = (u16, u64, Vec<u16>, bool);
 
-fn takeover(group: GroupId, term: Term, members: &[Member]) -> Option<Takeover> {
-    let voters = members.iter().filter(|member| member.is_voter).map(|member| member.node.0);
-    (term.0 >= TERM_GAP).then(|| (group.0, term.0, voters.collect()))
+fn takeover(group: GroupId, term: Term, own: ReplicaId, members: &[Member]) -> Option<Takeover> {
+    let voters = members.iter().filter(|member| member.is_voter);
+    let is_sole_voter = voters.clone().map(|member| member.id).eq([own]);
+    (term.0 >= TERM_GAP).then(|| (group.0, term.0, voters.map(|member| member.node.0).collect(), is_sole_voter))
 }
 
 /// This node's replicas whose terms have jumped.
@@ -40,6 +43,7 @@ pub(crate) struct Takeovers {
     at_start: Vec<Takeover>,
     pub node: OnceLock<Weak<Node>>,
     control: ControlSender,
+    started_at: Instant,
 }
 
 impl Takeovers {
@@ -52,11 +56,12 @@ impl Takeovers {
                      node, and repeat the command"
                 );
             }
-            takeover(group, RaftStore::peek_record(&host.fs()).ok()?.hard_state.term, &stored_members(&*host).ok()?)
+            let record = RaftStore::peek_record(&host.fs()).ok()?;
+            takeover(group, record.hard_state.term, record.id, &stored_members(&*host).ok()?)
         };
         let root = dir.host().ok().map(|host| (GroupId::ROOT, host));
         let at_start = stored_replicas(dir).unwrap_or_default().into_iter().chain(root).filter_map(read).collect();
-        Takeovers { at_start, node: OnceLock::new(), control }
+        Takeovers { at_start, node: OnceLock::new(), control, started_at: Instant::now() }
     }
 
     fn current(&self) -> Vec<Takeover> {
@@ -64,21 +69,35 @@ impl Takeovers {
         for replica in self.node.get().and_then(Weak::upgrade).iter().flat_map(|node| node.groups.replicas()) {
             let status = replica.raft.status();
             all.retain(|(group, ..)| *group != replica.group.0);
-            all.extend(takeover(replica.group, status.term, &status.members));
+            all.extend(takeover(replica.group, status.term, status.id, &status.members));
         }
-        all.sort_by_key(|(group, _, voters)| (*group != GroupId::ROOT.0, voters.len()));
+        all.sort_by_key(|(group, _, voters, _)| (*group != GroupId::ROOT.0, voters.len()));
         all.truncate(NAMED_MAX);
         all
     }
 
     pub fn add_to(&self, message: &mut Value) {
         message["takeovers"] = json!(self.current());
+        message["running_ms"] = self.running_ms().into();
+    }
+
+    fn running_ms(&self) -> u64 {
+        self.started_at.elapsed().as_millis() as u64
+    }
+
+    /// Objects if both nodes are the only voter of a group, by recoveries of which neither knew the other.
+    fn objection_to_twin(&self, theirs: &[Takeover], their_running_ms: u64) -> Option<String> {
+        let (group, _, voters, _) = self.current().into_iter().find(|(group, term, _, is_sole_voter)| {
+            *is_sole_voter && theirs.iter().any(|it| it.0 == *group && it.1 / TERM_GAP == term / TERM_GAP && it.3)
+        })?;
+        let verdict = if their_running_ms < self.running_ms() { HAS_LEADER } else { "was recovered twice" };
+        Some(format!("group {} {verdict}: node {} is its only voter too", GroupId(group), voters[0]))
     }
 
     /// Stops this node if the error is a peer's [`objection`] to a group with one voter. With more,
     /// both sides have a quorum, and only the operator can choose.
     pub fn stop_at(&self, error: &io::Error) {
-        let is_refused = |(group, _, voters): &Takeover| {
+        let is_refused = |(group, _, voters, _): &Takeover| {
             voters.len() == 1 && error.to_string().starts_with(&format!("group {} {HAS_LEADER}", GroupId(*group)))
         };
         if error.kind() == io::ErrorKind::PermissionDenied && self.current().iter().any(is_refused) {
@@ -93,11 +112,21 @@ impl Takeovers {
 /// Why this node does not accept the sender of this message.
 pub(crate) fn objection(node: &Node, message: &Value) -> Option<String> {
     let takeovers: Vec<Takeover> = serde_json::from_value(message["takeovers"].clone()).ok()?;
-    node.groups.replicas().into_iter().find_map(|replica| {
-        let (_, term, voters) = takeovers.iter().find(|(group, ..)| *group == replica.group.0)?;
+    if takeovers.is_empty() {
+        return None;
+    }
+    let of_leader = node.groups.replicas().into_iter().find_map(|replica| {
+        let (_, term, voters, is_sole_voter) = takeovers.iter().find(|(group, ..)| *group == replica.group.0)?;
         let status = replica.raft.status();
         let leader = crate::members::leader(&status)?.node;
-        let is_rival = status.term.0 + TERM_GAP / 2 < *term && voters[..] != [leader.0];
+        // The group has been recovered on another node as well, and has gained voters there.
+        let own_voters = Vec::from_iter(status.members.iter().filter(|it| it.is_voter).map(|it| it.node.0));
+        let is_late_twin = *is_sole_voter
+            && status.term.0 / TERM_GAP == term / TERM_GAP
+            && own_voters.len() > 1
+            && !own_voters.iter().any(|voter| voters.contains(voter));
+        let is_rival = status.term.0 + TERM_GAP / 2 < *term && voters[..] != [leader.0] || is_late_twin;
         is_rival.then(|| format!("group {} {HAS_LEADER}: node {leader} leads it", replica.group))
-    })
+    });
+    of_leader.or_else(|| node.peers.takeovers.objection_to_twin(&takeovers, message["running_ms"].as_u64()?))
 }
