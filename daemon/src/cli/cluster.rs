@@ -74,7 +74,7 @@ pub fn command() -> Command {
                 .arg(super::cluster_groups::group_flag())
                 .arg(super::cluster_groups::switch(
                     "skip-damaged-blocks",
-                    "Go on even if locks or other records were lost with a damaged block",
+                    "Go on even if locks or other records were lost with a damaged block, or with --group if a Raft log is damaged",
                 ))
                 .arg(Arg::new("dir").value_name("DIR").required(true).value_parser(value_parser!(PathBuf))),
         )

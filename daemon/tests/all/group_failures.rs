@@ -12,7 +12,7 @@ use corering_engine::runtime::host::Machine;
 use crate::cluster_groups::{admin, expect, text};
 use crate::cluster_membership::{copy_of, restore_from};
 use crate::common::cluster::Cluster;
-use crate::common::{Client, Server, corering, until};
+use crate::common::{Client, Server, corering, flip_bit, until};
 use crate::group_operations::{await_status, damage_largest_table, first_node, join, metric, set_random, tool};
 
 /// Three nodes with the groups 0 and 8192, which have the keys `b` and `a`.
@@ -163,6 +163,55 @@ fn a_recovered_group_gets_the_keyspaces_that_it_has_missed() {
         let keys = [created, again].map(|it| db.multi_get(None, it, &[b"a", b"b"]).unwrap().iter().flatten().count());
         assert_eq!(keys, [2, 0], "{stale}");
         until("the limit is gone", || text(&Client::connect(cluster.port(0)).cmd("CACHE.STATS")).is_empty());
+    }
+}
+
+#[test]
+fn of_two_nodes_that_were_made_the_only_voter_the_later_one_stops() {
+    let mut cluster = two_groups(&[]);
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    (0..2).for_each(|node| _ = tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(node)]));
+    for (first, later) in [(0, 1), (1, 0)] {
+        cluster.start(first, &[]);
+        let port = cluster.port(first);
+        until("it serves", || !Client::connect(port).cmd("MSET a 1 b 1").is_error());
+        let (status, log) = cluster.launch(later, &[]).map_or_else(|it| it, |mut node| (node.wait(), node.log_text()));
+        assert!(status.code() == Some(1) && log.contains("is its only voter too"), "{status}: {log}");
+        expect(&mut Client::connect(port), "MSET a 2 b 2 => OK");
+        cluster.stop(first);
+    }
+}
+
+#[test]
+fn a_damaged_log_is_recovered_only_on_request_and_up_to_the_damage() {
+    for (damage, expected) in
+        [("entry", "flushed before Null"), ("header", "flushed Null Null"), ("files", "flushed Null Null")]
+    {
+        let mut cluster = first_node(&["--groups-per-node", "0", "--compression", "none"], &[], |_| ());
+        for step in [&["grow"][..], &["split", "0"], &["balance"]] {
+            admin(&cluster, step);
+        }
+        let writes =
+            "SET {a}1 flushed => OK\nSAVE => OK\nSET {a}2 before => OK\nSET {a}3 MARKED => OK\nSET {a}4 after => OK";
+        expect(&mut Client::connect(cluster.port(0)), writes);
+        cluster.nodes[0].take().unwrap().kill();
+        let (dir, log) = (cluster.dir(0), cluster.dir(0).join("groups/08192/entries"));
+        for segment in std::fs::read_dir(&log).unwrap().map(|entry| entry.unwrap().path()) {
+            let marked = std::fs::read(&segment).unwrap().windows(6).position(|it| it == b"MARKED");
+            marked.into_iter().for_each(|at| flip_bit(&segment, if damage == "header" { 19 } else { at as u64 }));
+        }
+        if damage == "files" {
+            std::fs::remove_dir_all(&log).unwrap();
+        }
+        let first_group = || std::fs::read(dir.join("groups/00000/member")).unwrap();
+        let before = first_group();
+        assert!(tool(2, &["cluster", "alone", "--group", "all"], &[&dir]).contains("nothing was changed"));
+        assert!(first_group() == before);
+        let said = tool(0, &["cluster", "alone", "--group", "all", "--skip-damaged-blocks"], &[&dir]);
+        assert!(said.contains("group 8192 loses the later writes"), "{said}");
+        cluster.start(0, &[]);
+        until("it serves", || !Client::connect(cluster.port(0)).cmd("MSET a 1 b 1").is_error());
+        expect(&mut Client::connect(cluster.port(0)), &format!("MGET {{a}}1 {{a}}2 {{a}}3 => {expected}"));
     }
 }
 

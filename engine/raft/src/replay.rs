@@ -76,9 +76,7 @@ pub fn replay_log(dir: &SegmentDir, record: &MemberRecord, segments: &[OpenSegme
     let mut replay = Replay::new(dir.fs.cipher().cloned());
     let extent = record.extent.as_ref().filter(|_| !planted(Canary::TrustShortLog));
     extent.map_or(Ok(()), |extent| check_segments(dir, segments, extent))?;
-    for (at, (file, header)) in segments.iter().enumerate() {
-        replay.replay_segment(file, header, segments.get(at + 1).map(|(_, next)| next.batch))?;
-    }
+    replay.replay_segments(segments)?;
     let (Some(log), Some((last, _))) = (replay.log.take(), segments.last()) else {
         return Err(Error::corrupt(dir.full_path(&dir.path), 0, "the Raft log has no first segment"));
     };
@@ -91,6 +89,22 @@ pub fn replay_log(dir: &SegmentDir, record: &MemberRecord, segments: &[OpenSegme
         return Err(Error::corrupt(dir.fs.root().join(MEMBER_FILE), 0, what));
     }
     Ok((log, replay))
+}
+
+/// Replays the entries that precede the first damage.
+pub fn replay_intact_part(dir: &SegmentDir, record: &MemberRecord) -> Result<RaftLog> {
+    let mut replay = Replay::new(dir.fs.cipher().cloned());
+    let replayed = list_segments(dir, record, OpenMode::Read).and_then(|SegmentListing { segments, .. }| {
+        let first = segments.first().map(|(_, header)| header.segment);
+        let has_start = record.extent.as_ref().is_none_or(|extent| first <= Some(extent.first_segment));
+        replay.replay_segments(if has_start { &segments } else { &[] })
+    });
+    match replayed {
+        Ok(()) | Err(Error::Corrupt { .. }) => {
+            Ok(replay.log.unwrap_or_else(|| RaftLog::starting_after(Default::default())))
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Fails unless the first and the last segment of the extent exist, and the last one has its full
@@ -144,6 +158,13 @@ pub struct Replay {
 impl Replay {
     fn new(cipher: Option<Cipher>) -> Replay {
         Replay { entry_index: EntryIndex::new(cipher.clone()), cipher, ..Replay::default() }
+    }
+
+    fn replay_segments(&mut self, segments: &[OpenSegment]) -> Result<()> {
+        for (at, (file, header)) in segments.iter().enumerate() {
+            self.replay_segment(file, header, segments.get(at + 1).map(|(_, next)| next.batch))?;
+        }
+        Ok(())
     }
 
     /// Replays a segment: its batches with numbers below `end`, or else all valid ones.

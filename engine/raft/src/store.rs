@@ -55,7 +55,7 @@ use parking_lot::Mutex;
 
 use super::entry_index::EntryIndex;
 use super::prealloc::SegmentPool;
-use super::replay::{SegmentListing, list_segments, replay_log};
+use super::replay::{SegmentListing, list_segments, replay_intact_part, replay_log};
 use super::{Algorithm, FeatureLevel, LogId, LogIndex, Members, ReplicaId};
 use crate::format::entry_log::{LogBatch, LogSegmentHeader};
 use crate::format::member::{LogExtent, MemberRecord};
@@ -239,6 +239,12 @@ impl RaftStore {
         let record = RaftStore::peek_record(fs)?;
         let dir = segment_dir(fs, record.cluster, 0);
         replay_log(&dir, &record, &list_segments(&dir, &record, OpenMode::Read)?.segments).map(|(log, _)| log)
+    }
+
+    /// Like [`RaftStore::peek_log`], but the log ends at its first damage.
+    pub fn peek_intact_log(fs: &Arc<dyn Fs>) -> Result<RaftLog> {
+        let record = RaftStore::peek_record(fs)?;
+        replay_intact_part(&segment_dir(fs, record.cluster, 0), &record)
     }
 
     /// Also opens a directory that [was copied](RaftStore::was_copied).

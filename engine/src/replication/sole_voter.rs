@@ -1,6 +1,6 @@
 //! Makes a replica the only voter of a group that has lost its quorum for good.
 //!
-//! Guards: its tables have every entry of its log, committed or not. Its term, log index and commit
+//! Guards: its tables have every entry of its log, committed or not; if told to skip damage, those before it. Its term, log index and commit
 //! numbers continue far ahead, so the other members follow it and are rebuilt from a snapshot.
 //! Crash leaves: the old Raft state, the new one, or the old `member` with an unusable log, with
 //! which the replica does not vote. The same call completes the work.
@@ -71,9 +71,12 @@ async fn apply_log(
     child_host: ChildHost<'_>,
 ) -> Result<(MemberRecord, Bootstrap)> {
     let fs = host.fs();
-    let RecoveredStore { store, log, .. } = RaftStore::open(&fs, options.segment_bytes)?;
-    let record = store.record().clone();
-    drop(store);
+    let (record, log) = match RaftStore::open(&fs, options.segment_bytes) {
+        Err(Error::Corrupt { .. }) if options.skip_damaged_blocks => {
+            (RaftStore::peek_record(&fs)?, RaftStore::peek_intact_log(&fs)?)
+        }
+        opened => opened.map(|RecoveredStore { store, log, .. }| (store.record().clone(), log))?,
+    };
     let (id, old) = (record.id, record.extent.as_ref().map_or(&record.config.1, |extent| &extent.members));
     let own = old
         .member(id)
@@ -102,6 +105,10 @@ async fn apply_log(
 fn install(fs: &Arc<dyn Fs>, staging: &Path) -> std::io::Result<()> {
     let (entries, staged) = (Path::new(ENTRIES_DIR), staging.join(ENTRIES_DIR));
     if let Some(segment) = fs.list(&staged)?.first() {
+        if !fs.exists(entries)? {
+            fs.create_dir(entries)?;
+            fs.sync_dir(Path::new(""))?;
+        }
         fs.list(entries)?.iter().try_for_each(|name| fs.remove_file(&entries.join(name)))?;
         fs.sync_dir(entries)?;
         fs.rename(&staged.join(segment), &entries.join(segment))?;

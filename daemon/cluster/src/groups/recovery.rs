@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use corering_engine::layout::{GROUPS_DIR, NODE_FILE};
-use corering_engine::replication::{has_replica, is_split, make_sole_voter, stored_slots};
+use corering_engine::raft::store::RaftStore;
+use corering_engine::replication::{has_replica, is_half_done, is_split, make_sole_voter, stored_slots};
 use corering_engine::runtime::Host;
 use corering_engine::runtime::host::Machine;
 use corering_engine::slots::{SLOTS, SlotRange};
@@ -56,19 +57,23 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<Vec<G
     let check = |group| survey.check(group, &*host_of(&dir.host()?, group)?);
     // A refusal should come before the first change.
     stored()?.into_iter().filter(is_named).try_for_each(check)?;
+    for group in stored()?.into_iter().filter(is_named) {
+        check_log(group, &*host_of(&dir.host()?, group)?, options)?;
+    }
     let unreached = Vec::from_iter(survey.unreached(&*dir.host()?)?.iter().map(|node| format!("node {node}")));
     if !unreached.is_empty() {
         exit::warn(&format!("{} could not be asked; writes that only they have will be lost", unreached.join(", ")));
     }
     // A split in a replica's log adds another replica.
     while let Some(group) = stored()?.into_iter().find(|group| is_named(group) && !done.contains(group)) {
-        check(group)?;
-        let options = options.clone();
-        run_on_thread(dir, "corering-alone", move |root, executor| {
-            Box::pin(async move {
-                let (host, child_host) = (host_of(&root, group)?, |slots| host_of(&root, GroupId::of(slots)));
-                make_sole_voter(&host, &host.fs().root(), options, &executor, &child_host).await
-            })
+        check(group).and_then(|()| Ok(convert(dir, group, options.clone())?)).map_err(|mut failure| {
+            if !done.is_empty() {
+                let done = Vec::from_iter(done.iter().map(GroupId::to_string)).join(", ");
+                failure.message += &format!(
+                    "; this node is already the only voter of the groups {done}, so do not recover those on another"
+                );
+            }
+            failure
         })?;
         done.push(group);
     }
@@ -87,6 +92,34 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<Vec<G
         identity.save(&mut lock)?;
     }
     Ok(done)
+}
+
+fn check_log(group: GroupId, host: &dyn Host, options: &Options) -> Result<(), Failure> {
+    match RaftStore::peek_log(&host.fs()) {
+        Err(_) if is_half_done(host, &host.fs().root())? => Ok(()),
+        Err(error @ Error::Corrupt { .. }) if options.skip_damaged_blocks => {
+            exit::warn(&format!("{error}; group {group} loses the later writes that its tables do not have"));
+            Ok(())
+        }
+        Err(error @ Error::Corrupt { .. }) => {
+            let mut failure = Failure::from(error);
+            failure.message += &format!(
+                "; nothing was changed. Recover group {group} on another node that has it, or else add --skip-damaged-blocks, \
+                 which loses the writes after the damage"
+            );
+            Err(failure)
+        }
+        read => Ok(read.map(drop)?),
+    }
+}
+
+fn convert(dir: &NodeDir, group: GroupId, options: Options) -> Result<(), Error> {
+    run_on_thread(dir, "corering-alone", move |root, executor| {
+        Box::pin(async move {
+            let (host, child_host) = (host_of(&root, group)?, |slots| host_of(&root, GroupId::of(slots)));
+            make_sole_voter(&host, &host.fs().root(), options, &executor, &child_host).await
+        })
+    })
 }
 
 /// The slots of which the node has no replica.

@@ -43,8 +43,7 @@ pub(crate) fn answer(node: &Node) -> Value {
             "last": replica.last_logged().ok().flatten().map(|last| [last.term.0, last.index.0]),
         })
     };
-    let replicas = node.groups.data_replicas();
-    replicas.iter().chain([&node.root]).map(|replica| (replica.group.to_string(), describe(replica))).collect()
+    node.groups.replicas().iter().map(|replica| (replica.group.to_string(), describe(replica))).collect()
 }
 
 /// The members that a stopped replica last knew.
@@ -101,7 +100,8 @@ impl Survey {
     /// Fails unless this replica may overwrite those that are running.
     pub fn check(&self, group: GroupId, replica: &dyn Host) -> Result<(), Failure> {
         let members = Vec::from_iter(stored_members(replica)?.iter().map(|member| member.node));
-        let last = last_entry(&replica.fs())?.map(|last| last.log_id);
+        // Any running replica is better than one with an unreadable log.
+        let last = last_entry(&replica.fs()).map_or(Some(LogId::default()), |last| last.map(|last| last.log_id));
         self.objection(group, &members, last).map_or(Ok(()), |objection| {
             Err(Failure::new(exit::IN_USE, format!("refusing to overwrite the replicas of group {group}: {objection}")))
         })
