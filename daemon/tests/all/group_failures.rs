@@ -183,6 +183,25 @@ fn of_two_nodes_that_were_made_the_only_voter_the_later_one_stops() {
 }
 
 #[test]
+fn a_recovered_node_outlasts_the_rebuild_of_its_root_replica_and_the_move_of_its_group() {
+    let mut cluster = two_groups(&[]);
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    tool(0, &["cluster", "alone", "--group", "root"], &[&cluster.dir(0)]);
+    tool(0, &["cluster", "alone", "--group", "0,8192"], &[&cluster.dir(1)]);
+    (0..2).for_each(|node| cluster.start(node, &[]));
+    until("the lost node is removed", || cluster.run(&["cluster", "remove", "2"]).is_ok());
+    std::fs::remove_dir_all(cluster.dir(2)).unwrap();
+    (2..4).for_each(|node| join(&mut cluster, node, &[]));
+    await_status(&cluster, "1 of 3 voters can fail");
+    admin(&cluster, &["drain", "1"]);
+    until("its replicas are gone", || std::fs::read_dir(cluster.dir(1).join("groups")).unwrap().count() == 0);
+    admin(&cluster, &["resume", "1"]);
+    admin(&cluster, &["balance"]);
+    expect(&mut Client::connect(cluster.port(1)), "MSET a 1 b 1 => OK");
+    assert!(!cluster.logs().contains("refusing node"), "{}", cluster.logs());
+}
+
+#[test]
 fn a_damaged_log_is_recovered_only_on_request_and_up_to_the_damage() {
     for (damage, expected) in
         [("entry", "flushed before Null"), ("header", "flushed Null Null"), ("files", "flushed Null Null")]

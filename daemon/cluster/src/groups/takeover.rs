@@ -16,6 +16,7 @@ use corering_engine::raft::{Member, RaftGroup as _, ReplicaId, Term};
 use corering_engine::replication::{TERM_GAP, is_half_done};
 use corering_engine::runtime::Host;
 use corering_groups::GroupId;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::recovery::stored_replicas;
@@ -40,7 +41,7 @@ fn takeover(group: GroupId, term: Term, own: ReplicaId, members: &[Member]) -> O
 /// This node's replicas whose terms have jumped.
 pub(crate) struct Takeovers {
     /// For the replicas that are not open yet.
-    at_start: Vec<Takeover>,
+    at_start: Mutex<Vec<Takeover>>,
     pub node: OnceLock<Weak<Node>>,
     control: ControlSender,
     started_at: Instant,
@@ -60,17 +61,19 @@ impl Takeovers {
             takeover(group, record.hard_state.term, record.id, &stored_members(&*host).ok()?)
         };
         let root = dir.host().ok().map(|host| (GroupId::ROOT, host));
-        let at_start = stored_replicas(dir).unwrap_or_default().into_iter().chain(root).filter_map(read).collect();
+        let at_start = stored_replicas(dir).unwrap_or_default().into_iter().chain(root).filter_map(read);
+        let at_start = Mutex::new(at_start.collect());
         Takeovers { at_start, node: OnceLock::new(), control, started_at: Instant::now() }
     }
 
     fn current(&self) -> Vec<Takeover> {
-        let mut all = self.at_start.clone();
+        let mut all = Vec::new();
         for replica in self.node.get().and_then(Weak::upgrade).iter().flat_map(|node| node.groups.replicas()) {
             let status = replica.raft.status();
-            all.retain(|(group, ..)| *group != replica.group.0);
+            self.at_start.lock().retain(|(group, ..)| *group != replica.group.0);
             all.extend(takeover(replica.group, status.term, status.id, &status.members));
         }
+        all.extend(self.at_start.lock().iter().cloned());
         all.sort_by_key(|(group, _, voters, _)| (*group != GroupId::ROOT.0, voters.len()));
         all.truncate(NAMED_MAX);
         all
@@ -87,8 +90,11 @@ impl Takeovers {
 
     /// Objects if both nodes are the only voter of a group, by recoveries of which neither knew the other.
     fn objection_to_twin(&self, theirs: &[Takeover], their_running_ms: u64) -> Option<String> {
-        let (group, _, voters, _) = self.current().into_iter().find(|(group, term, _, is_sole_voter)| {
-            *is_sole_voter && theirs.iter().any(|it| it.0 == *group && it.1 / TERM_GAP == term / TERM_GAP && it.3)
+        let (group, _, voters, _) = self.current().into_iter().find(|(group, term, voters, is_sole_voter)| {
+            // A node connects to itself while its root replica is listed twice.
+            let is_twin =
+                |it: &Takeover| it.3 && it.0 == *group && it.1 / TERM_GAP == term / TERM_GAP && it.2 != *voters;
+            *is_sole_voter && theirs.iter().any(is_twin)
         })?;
         let verdict = if their_running_ms < self.running_ms() { HAS_LEADER } else { "was recovered twice" };
         Some(format!("group {} {verdict}: node {} is its only voter too", GroupId(group), voters[0]))
@@ -109,6 +115,17 @@ impl Takeovers {
     }
 }
 
+/// Whether a peer's replica threatens a group that has this term, leader and voters here.
+fn is_rival((_, their_term, their_voters, is_sole_voter): &Takeover, term: Term, leader: u16, voters: &[u16]) -> bool {
+    // The group was recovered on another node as well, and has gained voters there.
+    let is_late_twin = *is_sole_voter
+        && term.0 / TERM_GAP == their_term / TERM_GAP
+        && voters.len() > 1
+        && !voters.iter().any(|voter| their_voters.contains(voter));
+    // A follower of that peer still has the earlier voters, until it is rebuilt.
+    their_voters[..] != [leader] && (term.0 + TERM_GAP / 2 < *their_term || is_late_twin)
+}
+
 /// Why this node does not accept the sender of this message.
 pub(crate) fn objection(node: &Node, message: &Value) -> Option<String> {
     let takeovers: Vec<Takeover> = serde_json::from_value(message["takeovers"].clone()).ok()?;
@@ -116,17 +133,32 @@ pub(crate) fn objection(node: &Node, message: &Value) -> Option<String> {
         return None;
     }
     let of_leader = node.groups.replicas().into_iter().find_map(|replica| {
-        let (_, term, voters, is_sole_voter) = takeovers.iter().find(|(group, ..)| *group == replica.group.0)?;
+        let theirs = takeovers.iter().find(|(group, ..)| *group == replica.group.0)?;
         let status = replica.raft.status();
         let leader = crate::members::leader(&status)?.node;
-        // The group has been recovered on another node as well, and has gained voters there.
-        let own_voters = Vec::from_iter(status.members.iter().filter(|it| it.is_voter).map(|it| it.node.0));
-        let is_late_twin = *is_sole_voter
-            && status.term.0 / TERM_GAP == term / TERM_GAP
-            && own_voters.len() > 1
-            && !own_voters.iter().any(|voter| voters.contains(voter));
-        let is_rival = status.term.0 + TERM_GAP / 2 < *term && voters[..] != [leader.0] || is_late_twin;
-        is_rival.then(|| format!("group {} {HAS_LEADER}: node {leader} leads it", replica.group))
+        let voters = Vec::from_iter(status.members.iter().filter(|it| it.is_voter).map(|it| it.node.0));
+        is_rival(theirs, status.term, leader.0, &voters)
+            .then(|| format!("group {} {HAS_LEADER}: node {leader} leads it", replica.group))
     });
     of_leader.or_else(|| node.peers.takeovers.objection_to_twin(&takeovers, message["running_ms"].as_u64()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recovered_node_is_a_rival_only_of_a_group_that_works_without_it() {
+        let recovered = (0, TERM_GAP + 2, vec![4], true);
+        for (term, leader, voters, expected) in [
+            (2, 0, &[0, 1, 2][..], true),
+            (TERM_GAP + 2, 4, &[0, 1, 2], false),
+            (TERM_GAP + 2, 4, &[4], false),
+            (TERM_GAP + 3, 0, &[0, 1, 4], false),
+            (TERM_GAP + 2, 0, &[0, 1, 2], true),
+            (2 * TERM_GAP, 0, &[0, 1, 2], false),
+        ] {
+            assert_eq!(is_rival(&recovered, Term(term), leader, voters), expected, "{term}, {leader}, {voters:?}");
+        }
+    }
 }
