@@ -56,7 +56,7 @@ fn has_quorum(members: &Members, is_caught_up: impl Fn(&Member) -> bool) -> bool
     2 * voters().filter(|voter| is_caught_up(voter)).count() > voters().count()
 }
 
-/// The members without one follower on a leaving node, if there are more voters than `replicas`.
+/// The members without one follower, if a voter is on a leaving node and there are more than `replicas`.
 pub fn without_surplus(
     status: &RaftStatus,
     replicas: usize,
@@ -64,11 +64,12 @@ pub fn without_surplus(
     is_caught_up: impl Fn(&Member) -> bool,
 ) -> Option<Members> {
     let voters = status.members.iter().filter(|member| member.is_voter);
-    if voters.clone().count() <= replicas {
+    if voters.clone().count() <= replicas || !voters.clone().any(|voter| is_leaving(voter.node)) {
         return None;
     }
-    // One that has not caught up is of less use meanwhile.
-    let surplus = voters.filter(|it| it.id != status.id && is_leaving(it.node)).min_by_key(|it| is_caught_up(it))?;
+    // A silent voter goes before one that works, which can still be replaced.
+    let candidates = voters.filter(|it| it.id != status.id && (is_leaving(it.node) || !is_caught_up(it)));
+    let surplus = candidates.min_by_key(|it| (is_caught_up(it), !is_leaving(it.node)))?;
     let next: Members = status.members.iter().filter(|member| member.node != surplus.node).cloned().collect();
     has_quorum(&next, is_caught_up).then_some(next)
 }
@@ -108,13 +109,14 @@ mod tests {
     }
 
     #[test]
-    fn a_surplus_voter_is_dropped_only_if_it_leaves_and_a_quorum_stays() {
+    fn a_surplus_voter_is_dropped_only_if_one_leaves_and_a_quorum_stays() {
         for (voters, leaving, behind, dropped) in [
             (5, &[][..], &[4][..], None),
             (5, &[0, 5], &[], None),
             (5, &[3], &[], Some(3)),
-            (5, &[3], &[4], Some(3)),
-            (5, &[3], &[2, 4], None),
+            (5, &[3], &[4], Some(4)),
+            (5, &[4], &[2, 4], Some(4)),
+            (5, &[3], &[1, 2, 4], None),
             (5, &[2, 3, 4], &[3, 4], Some(3)),
             (4, &[3], &[], Some(3)),
             (3, &[2], &[], None),
