@@ -43,6 +43,7 @@ mod field_expiry;
 mod geo;
 mod group_failures;
 mod group_operations;
+mod group_recovery;
 mod group_restore;
 mod group_services;
 mod history;

@@ -1,0 +1,275 @@
+//! `corering cluster alone --group`: the recovery of groups that have lost their quorums.
+
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use corering_connect::Connection;
+use corering_engine::raft::store::RaftStore;
+use corering_engine::runtime::Host as _;
+use corering_engine::runtime::host::Machine;
+
+use crate::cluster_groups::{admin, expect, text};
+use crate::common::{Client, Server, corering, flip_bit, until};
+use crate::group_failures::two_groups;
+use crate::group_operations::{await_status, first_node, join, tool};
+
+#[test]
+fn a_node_that_could_not_ask_the_others_does_not_overwrite_their_quorum() {
+    for groups in ["all", "8192"] {
+        let mut cluster = two_groups(&[]);
+        cluster.stop(2);
+        until("a write succeeds", || !Client::connect(cluster.port(0)).cmd("MSET a new b new").is_error());
+        (0..2).for_each(|node| cluster.stop(node));
+        let said = tool(0, &["cluster", "alone", "--group", groups], &[&cluster.dir(2)]);
+        assert!(said.contains("node 0, node 1 could not be asked"), "{said}");
+        (0..2).for_each(|node| cluster.start(node, &[]));
+        for node in 0..2 {
+            until("it knows the leaders", || !Client::connect(cluster.port(node)).cmd("MGET a b").is_error());
+        }
+        let (status, log) = cluster.launch(2, &[]).map_or_else(|it| it, |mut node| (node.wait(), node.log_text()));
+        assert!(status.code() == Some(1) && log.contains("has not lost its quorum"), "{status}: {log}");
+        for node in 0..2 {
+            until("it serves", || !Client::connect(cluster.port(node)).cmd("SET c 1").is_error());
+            expect(&mut Client::connect(cluster.port(node)), "MGET a b => new new");
+        }
+    }
+}
+
+#[test]
+fn a_follower_of_such_a_node_does_not_disturb_that_quorum_either() {
+    let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
+    (1..3).for_each(|node| join(&mut cluster, node, &[]));
+    cluster.await_voters(3);
+    join(&mut cluster, 3, &["--role", "learner"]);
+    for step in ["grow", "balance"] {
+        admin(&cluster, &[step]);
+    }
+    (0..4).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(2)]);
+    (2..4).for_each(|node| cluster.start(node, &[]));
+    until("a user is added", || !Client::connect(cluster.port(2)).cmd("ACL SETUSER minority").is_error());
+    until("the learner follows", || {
+        let users = Client::try_connect(cluster.port(3)).and_then(|mut client| client.try_call(&["ACL", "USERS"]));
+        cluster.lag(3) == Some(0) && users.is_ok_and(|users| text(&users).contains("minority"))
+    });
+    (2..4).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+
+    (0..2).for_each(|node| cluster.start(node, &[]));
+    for node in 0..2 {
+        until("it knows the leader", || !Client::connect(cluster.port(node)).cmd("ACL SETUSER majority").is_error());
+    }
+    let (status, log) = cluster.launch(3, &[]).map_or_else(|it| it, |mut node| (node.wait(), node.log_text()));
+    assert!(status.code() == Some(1) && log.contains("has not lost its quorum"), "{status}: {log}");
+    until("it serves", || !Client::connect(cluster.port(0)).cmd("SET a 1").is_error());
+    expect(&mut Client::connect(cluster.port(0)), "ACL USERS => default majority");
+}
+
+#[test]
+fn the_root_group_is_recovered_on_a_node_without_the_first_group() {
+    let mut cluster = two_groups(&[]);
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    std::fs::remove_dir_all(cluster.dir(1).join("groups/00000")).unwrap();
+    // Both survivors wait to be rebuilt, so node 2 cannot report group 0.
+    for identity in [1, 2].map(|node| cluster.dir(node).join("node")) {
+        let before = std::fs::read_to_string(&identity).unwrap();
+        assert!(before.contains(r#""is_left_behind":false"#), "{before}");
+        std::fs::write(identity, before.replace(r#""is_left_behind":false"#, r#""is_left_behind":true"#)).unwrap();
+    }
+    tool(0, &["cluster", "alone", "--group", "root"], &[&cluster.dir(1)]);
+    cluster.start(1, &[]);
+    cluster.start(2, &[]);
+    until("it gives group 8192 a quorum again", || {
+        Client::try_connect(cluster.port(2))
+            .and_then(|mut it| it.try_call(&["SET", "a", "1"]))
+            .is_ok_and(|it| !it.is_error())
+    });
+}
+
+#[test]
+fn an_outdated_node_cannot_make_itself_the_only_voter_beside_newer_replicas() {
+    let mut cluster = two_groups(&[]);
+    cluster.stop(2);
+    until("a write succeeds", || !Client::connect(cluster.port(0)).cmd("MSET a new b new").is_error());
+    let dir = cluster.dir(2);
+    let alone = |groups| tool(5, &["cluster", "alone", "--group", groups], &[&dir]);
+    for groups in ["8192", "root", "all"] {
+        assert!(alone(groups).contains("refusing to overwrite"));
+    }
+    cluster.stop(1);
+    until("no leader is left", || alone("8192").contains("node 0 has newer entries"));
+    // A broken connection does not show that a node is stopped.
+    let drops = std::net::TcpListener::bind(("127.0.0.1", cluster.ports[1].1)).unwrap();
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| drops.incoming().any(|_| is_done.load(Relaxed)));
+        let refusal = corering(&["cluster", "alone", "--group", "root", dir.to_str().unwrap()]);
+        is_done.store(true, Relaxed);
+        std::net::TcpStream::connect(drops.local_addr().unwrap()).ok();
+        assert_eq!(refusal.status.code(), Some(5), "{refusal:?}");
+    });
+    drop(drops);
+    cluster.start(2, &[]);
+    until("the write is there", || !Client::connect(cluster.port(2)).cmd("MGET a b").is_error());
+    expect(&mut Client::connect(cluster.port(2)), "MGET a b => new new");
+}
+
+#[test]
+fn a_recovered_group_gets_the_keyspaces_that_it_has_missed() {
+    for stale in ["8192", "root"] {
+        let mut cluster = two_groups(&[]);
+        let url = format!("corering://127.0.0.1:{}", cluster.port(0));
+        let connect = || Connection::connect(&url, Default::default()).unwrap();
+        let open = |db: &Connection, name: &str| db.keyspace(name).wait().unwrap();
+        let put =
+            |db: &Connection, keyspace, key: &[u8]| db.put(keyspace, key, b"v", Default::default()).wait().is_ok();
+        let db = connect();
+        let (dropped, again) = (open(&db, "dropped"), open(&db, "again"));
+        assert!(put(&db, dropped, b"a") && put(&db, again, b"a"));
+        Client::connect(cluster.port(0)).ok("CACHE.LIMIT 0 1000000 allkeys-lru");
+        until("node 2 has them", || cluster.lag(2) == Some(0));
+        cluster.stop(2);
+        for name in ["dropped", "again"] {
+            until("it is dropped", || db.drop_keyspace(name).wait().is_ok());
+        }
+        let (created, again) = (open(&db, "created"), open(&db, "again"));
+        assert!(put(&db, created, b"b"));
+        Client::connect(cluster.port(0)).ok("CACHE.LIMIT 0 NONE");
+        (0..2).for_each(|node| cluster.stop(node));
+        tool(0, &["cluster", "alone", "--group", stale], &[&cluster.dir(2)]);
+        (0..3).rev().for_each(|node| cluster.start(node, &[]));
+        await_status(&cluster, "1 of 3 voters can fail");
+
+        let db = connect();
+        until("a keyspace is created", || db.keyspace("next").wait().is_ok());
+        let next = open(&db, "next");
+        let names = [("again", again), ("created", created), ("next", next)].map(|(name, it)| (name.into(), it));
+        assert_eq!(db.keyspaces().unwrap(), names, "{stale}");
+        assert!(put(&db, open(&db, "created"), b"a") && !put(&db, dropped, b"a"), "{stale}");
+        assert!(db.drop_keyspace("next").wait().unwrap());
+        let keys = [created, again].map(|it| db.multi_get(None, it, &[b"a", b"b"]).unwrap().iter().flatten().count());
+        assert_eq!(keys, [2, 0], "{stale}");
+        until("the limit is gone", || text(&Client::connect(cluster.port(0)).cmd("CACHE.STATS")).is_empty());
+    }
+}
+
+#[test]
+fn of_two_nodes_that_were_made_the_only_voter_the_later_one_stops() {
+    let mut cluster = two_groups(&[]);
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    (0..2).for_each(|node| _ = tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(node)]));
+    for (first, later) in [(0, 1), (1, 0)] {
+        cluster.start(first, &[]);
+        let port = cluster.port(first);
+        until("it serves", || !Client::connect(port).cmd("MSET a 1 b 1").is_error());
+        let (status, log) = cluster.launch(later, &[]).map_or_else(|it| it, |mut node| (node.wait(), node.log_text()));
+        assert!(status.code() == Some(1) && log.contains("is its only voter too"), "{status}: {log}");
+        expect(&mut Client::connect(port), "MSET a 2 b 2 => OK");
+        cluster.stop(first);
+    }
+}
+
+#[test]
+fn a_recovered_node_outlasts_the_rebuild_of_its_root_replica_and_the_move_of_its_group() {
+    let mut cluster = two_groups(&[]);
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    tool(0, &["cluster", "alone", "--group", "root"], &[&cluster.dir(0)]);
+    tool(0, &["cluster", "alone", "--group", "0,8192"], &[&cluster.dir(1)]);
+    (0..2).for_each(|node| cluster.start(node, &[]));
+    until("the lost node is removed", || cluster.run(&["cluster", "remove", "2"]).is_ok());
+    std::fs::remove_dir_all(cluster.dir(2)).unwrap();
+    (2..4).for_each(|node| join(&mut cluster, node, &[]));
+    await_status(&cluster, "1 of 3 voters can fail");
+    admin(&cluster, &["drain", "1"]);
+    until("its replicas are gone", || std::fs::read_dir(cluster.dir(1).join("groups")).unwrap().count() == 0);
+    admin(&cluster, &["resume", "1"]);
+    admin(&cluster, &["balance"]);
+    expect(&mut Client::connect(cluster.port(1)), "MSET a 1 b 1 => OK");
+    assert!(!cluster.logs().contains("refusing node"), "{}", cluster.logs());
+}
+
+#[test]
+fn a_damaged_log_is_recovered_only_on_request_and_up_to_the_damage() {
+    for (damage, expected) in
+        [("entry", "flushed before Null"), ("header", "flushed Null Null"), ("files", "flushed Null Null")]
+    {
+        let mut cluster = first_node(&["--groups-per-node", "0", "--compression", "none"], &[], |_| ());
+        for step in [&["grow"][..], &["split", "0"], &["balance"]] {
+            admin(&cluster, step);
+        }
+        let writes =
+            "SET {a}1 flushed => OK\nSAVE => OK\nSET {a}2 before => OK\nSET {a}3 MARKED => OK\nSET {a}4 after => OK";
+        expect(&mut Client::connect(cluster.port(0)), writes);
+        cluster.nodes[0].take().unwrap().kill();
+        let (dir, log) = (cluster.dir(0), cluster.dir(0).join("groups/08192/entries"));
+        for segment in std::fs::read_dir(&log).unwrap().map(|entry| entry.unwrap().path()) {
+            let marked = std::fs::read(&segment).unwrap().windows(6).position(|it| it == b"MARKED");
+            marked.into_iter().for_each(|at| flip_bit(&segment, if damage == "header" { 19 } else { at as u64 }));
+        }
+        if damage == "files" {
+            std::fs::remove_dir_all(&log).unwrap();
+        }
+        let first_group = || std::fs::read(dir.join("groups/00000/member")).unwrap();
+        let before = first_group();
+        assert!(tool(2, &["cluster", "alone", "--group", "all"], &[&dir]).contains("nothing was changed"));
+        assert!(first_group() == before);
+        let said = tool(0, &["cluster", "alone", "--group", "all", "--skip-damaged-blocks"], &[&dir]);
+        assert!(said.contains("group 8192 loses the later writes"), "{said}");
+        cluster.start(0, &[]);
+        until("it serves", || !Client::connect(cluster.port(0)).cmd("MSET a 1 b 1").is_error());
+        expect(&mut Client::connect(cluster.port(0)), &format!("MGET {{a}}1 {{a}}2 {{a}}3 => {expected}"));
+    }
+}
+
+#[test]
+fn a_recovery_names_the_group_that_a_split_in_the_log_adds() {
+    let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
+    admin(&cluster, &["grow"]);
+    let (dir, port) = (cluster.dir(0), cluster.port(0).to_string());
+    // A file in the place of the new replica keeps the node from applying the split.
+    let obstacle = dir.join("groups/08192");
+    std::fs::write(&obstacle, "").unwrap();
+    let mut split = Command::new(env!("CARGO_BIN_EXE_corering"));
+    let mut split = split.args(["cluster", "split", "0", "--port", &port]).stderr(Stdio::null()).spawn().unwrap();
+    until("the split fails", || cluster.nodes[0].as_ref().unwrap().log_text().contains("groups/08192"));
+    split.kill().and_then(|()| split.wait()).unwrap();
+    cluster.nodes[0] = None;
+    std::fs::remove_file(obstacle).unwrap();
+    let alone = |groups| tool(0, &["cluster", "alone", "--group", groups], &[&dir]);
+    assert!(alone("0").contains("has added a replica of group 8192"));
+    assert!(!alone("8192").contains("has added"));
+}
+
+#[test]
+fn a_start_names_an_interrupted_recovery() {
+    let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
+    admin(&cluster, &["grow"]);
+    cluster.stop(0);
+    let dir = cluster.dir(0).join("groups/00000");
+    let record = RaftStore::peek_record(&Machine::new(&dir, false).unwrap().fs()).unwrap();
+    let staging = dir.join(format!("alone-{}-{}", record.hard_state.term, record.epoch));
+    std::fs::create_dir(&staging).unwrap();
+    std::fs::copy(dir.join("member"), staging.join("member")).unwrap();
+    let log = cluster.launch(0, &[]).map_or_else(|(_, log)| log, |node| node.log_text());
+    assert!(log.contains("was interrupted for group 0"), "{log}");
+}
+
+#[test]
+fn a_restore_issues_higher_tokens_than_the_recoveries_after_its_backup() {
+    let token = |port| {
+        let mut client = Client::connect(port);
+        until("a session opens", || !client.cmd("SESSION.OPEN TTL 600000").is_error());
+        client.cmd("LOCK.ACQUIRE lock").as_array().unwrap()[0].as_integer().unwrap()
+    };
+    let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
+    let [backup, restored] = ["backup", "restored"].map(|name| cluster.dir(0).with_file_name(name));
+    admin(&cluster, &["grow"]);
+    admin(&cluster, &["backup", backup.to_str().unwrap()]);
+    cluster.stop(0);
+    (0..7).for_each(|_| _ = tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(0)]));
+    cluster.start(0, &[]);
+    until("it serves", || !Client::connect(cluster.port(0)).cmd("SET lock 1").is_error());
+    tool(0, &["restore"], &[&backup, &restored]);
+    let server = Server::start_in(&restored, &[]);
+    let (recovered, restored) = (token(cluster.port(0)), token(server.port));
+    assert!(recovered < restored, "{recovered}, then {restored}");
+}
