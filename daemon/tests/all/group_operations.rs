@@ -163,6 +163,8 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     admin(&stranger, &["grow"]);
     let is_protected = || tool(4, &["backup"], &[&stranger.dir(0), &backup]).contains("a backup of another database");
     assert!(is_protected());
+    Client::connect(stranger.port(0)).ok("SET own 1");
+    assert!(is_protected());
     client.ok("SAVE");
     assert!(cluster.run(&["cluster", "grow"]).unwrap_err().contains("node 0 makes backups"));
     admin(&cluster, &["grow", "--shared-backups"]);

@@ -20,14 +20,13 @@ use corering_lsm::gap::{coalesce_gaps, describe_lost_keys, gap_runs, write_gaps}
 use corering_lsm::source::Source;
 use corering_lsm::table_set::{Run, TableSet, open_table};
 use corering_lsm::value_gc::{LiveValue, live_values, write_placeholder, write_values};
-use corering_raft::store::RaftStore;
 use corering_runtime::{Fs, OpenMode};
 
 use super::capture::{Capture, ShardCapture};
 use super::copier::{TableCopier, TransferMethod};
 use super::emptiness::is_empty;
 use super::restore::open_backup_table;
-use super::store::{BackupStore, backup_table_path, check_data_key, has_data, read_backup_root};
+use super::store::{BackupStore, backup_table_path, check_data_key, cluster_of, has_data, is_of_other_cluster};
 use super::{Backup, BackupOptions, BackupReport, LostRange};
 use crate::client::Client;
 use crate::encryption::copy_keyring;
@@ -46,12 +45,12 @@ pub async fn create_backup(
     let store = BackupStore::open(Arc::clone(dest))?;
     check_data_key(dest)?;
     let record = client.root().record();
-    let cluster = RaftStore::peek_record(&source).ok().filter(|_| record.is_replica).map_or(0, |member| member.cluster);
+    let cluster = if record.is_replica { cluster_of(&source) } else { 0 };
     // Each replica of a cluster has an identity of its own, and any of them may be the leader that
     // makes the next backup. But an empty cluster may have been recreated after a loss of all nodes.
-    let is_other_cluster =
-        || cluster != 0 && read_backup_root(dest).is_ok_and(|it| ![0, cluster].contains(&it.cluster));
-    if !options.replace_other && (!record.is_replica || ((is_empty(client) || is_other_cluster()) && has_data(dest)?)) {
+    if !options.replace_other
+        && (!record.is_replica || ((is_empty(client) || is_of_other_cluster(dest, cluster)) && has_data(dest)?))
+    {
         check_lineage(&store, &source, record.db_id)?;
     }
     copy_keyring(&source, dest)?;

@@ -26,8 +26,8 @@ use super::create::write_backup;
 use super::emptiness::is_empty;
 use super::restore::DirLock;
 use super::store::{
-    BACKUP_ROOT_FILE, BackupStore, TABLES, UNFINISHED, check_data_key, has_data, list, list_destination, lock,
-    read_root_file,
+    BACKUP_ROOT_FILE, BackupStore, TABLES, UNFINISHED, check_data_key, cluster_of, has_data, is_of_other_cluster, list,
+    list_destination, lock, read_root_file,
 };
 use super::{BackupReport, TableCopier};
 use crate::encryption::{copy_keyring, has_keyring};
@@ -101,7 +101,9 @@ impl ClusterBackup {
         let fs = host.fs_at(Path::new(&options.dir))?;
         list_destination(&fs, is_cluster_entry)?;
         let (_lock, earlier) = (lock(&fs)?, latest(&fs)?);
-        if earlier.is_some_and(|earlier| earlier.cluster != cluster) && !options.replace_other {
+        let is_foreign = earlier.is_some_and(|earlier| earlier.cluster != cluster)
+            || is_of_other_cluster(&fs, cluster_of(&host.fs())) && has_data(&fs)?;
+        if is_foreign && !options.replace_other {
             return Err(other_backup_error(&fs));
         }
         check_data_key(&fs)?;
@@ -114,7 +116,7 @@ impl ClusterBackup {
         Ok(ClusterBackup { target: BackupTarget { id, options }, fs, _lock })
     }
 
-    /// A backup of one group names no cluster. An empty cluster must not replace it, because that may
+    /// A backup of one group may name no cluster. An empty cluster must not replace it, because that may
     /// have been created after the loss of all nodes.
     pub fn admit_empty_cluster(&self) -> Result<()> {
         let is_refused = !self.target.options.replace_other && has_data(&self.fs)?;

@@ -17,6 +17,7 @@ pub use corering_base::layout::BACKUP_ROOT_FILE;
 use corering_base::layout::{KEYRING_FILE, LOCK_FILE, SUPERBLOCK_FILE, is_file_system_name};
 use corering_format::backup::{BackupRoot, BackupTable, encrypted_root, frame_encrypted_root};
 use corering_format::encrypted_record;
+use corering_raft::store::RaftStore;
 use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host, LockError, OpenMode};
 
@@ -158,6 +159,16 @@ pub fn check_data_key(fs: &Arc<dyn Fs>) -> Result<()> {
         "{} holds a backup whose encryption differs from this database's: choose an empty directory",
         fs.root().display()
     )))
+}
+
+/// The id of a replica's cluster, or zero if that cannot be read.
+pub fn cluster_of(replica: &Arc<dyn Fs>) -> u64 {
+    RaftStore::peek_record(replica).map_or(0, |member| member.cluster)
+}
+
+/// Whether there is a backup of one group that is known to be another cluster's.
+pub fn is_of_other_cluster(fs: &Arc<dyn Fs>, cluster: u64) -> bool {
+    cluster != 0 && read_backup_root(fs).is_ok_and(|backup| ![0, cluster].contains(&backup.cluster))
 }
 
 /// Whether there is a backup with at least one table of data.
