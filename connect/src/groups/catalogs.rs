@@ -43,7 +43,9 @@ impl Group {
     /// If it fails, it has still reached the groups that answer.
     async fn merge_catalogs(&self, executor: &Rc<dyn Executor>) -> Result<()> {
         let copies = self.ask_once::<CatalogCopy>(&Query::Catalog, executor).await;
-        let merged = copies.iter().flatten().cloned().reduce(CatalogCopy::merge);
+        let mut merged = copies.iter().flatten().cloned().reduce(CatalogCopy::merge);
+        // Only a group that has not answered can know better.
+        merged.iter_mut().for_each(|merged| merged.is_suspended &= copies.iter().any(Result::is_err));
         if let Some(copy) = merged.filter(|merged| copies.iter().flatten().any(|copy| copy != merged)) {
             let adopted = self.ask_once::<()>(&Query::AdoptCatalog { copy }, executor).await;
             adopted.into_iter().collect::<Result<()>>()?;

@@ -9,6 +9,7 @@ use corering_engine::runtime::Host as _;
 use corering_engine::runtime::host::Machine;
 
 use crate::cluster_groups::{admin, expect, text};
+use crate::common::cluster::Cluster;
 use crate::common::{Client, Server, corering, flip_bit, until};
 use crate::group_failures::two_groups;
 use crate::group_operations::{await_status, first_node, join, tool};
@@ -149,6 +150,28 @@ fn a_recovered_group_gets_the_keyspaces_that_it_has_missed() {
         let keys = [created, again].map(|it| db.multi_get(None, it, &[b"a", b"b"]).unwrap().iter().flatten().count());
         assert_eq!(keys, [2, 0], "{stale}");
         until("the limit is gone", || text(&Client::connect(cluster.port(0)).cmd("CACHE.STATS")).is_empty());
+    }
+}
+
+#[test]
+fn a_recovered_group_evicts_nothing_until_its_limit_is_confirmed() {
+    let mut cluster = two_groups(&[]);
+    let client = |cluster: &Cluster| Client::connect(cluster.port(0));
+    client(&cluster).ok("CACHE.LIMIT 0 200000 allkeys-lru");
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    for (groups, is_confirmed) in [("8192", false), ("root,0", true)] {
+        tool(0, &["cluster", "alone", "--group", groups], &[&cluster.dir(0)]);
+        cluster.start(0, &[]);
+        let keys = Vec::from_iter((0..300).map(|number| format!("{{a}}{number}")));
+        for key in keys.iter().filter(|_| !is_confirmed) {
+            until("it is stored", || !client(&cluster).cmd(&format!("SET {key} {}", "x".repeat(1000))).is_error());
+        }
+        let count = || text(&client(&cluster).cmd(&format!("EXISTS {}", keys.join(" ")))).parse::<u32>();
+        match is_confirmed {
+            false => assert_eq!(count(), Ok(300)),
+            true => until("it evicts again", || count().is_ok_and(|count| count < 150)),
+        }
+        cluster.nodes[0].take().unwrap().kill();
     }
 }
 

@@ -17,6 +17,8 @@ use super::damage::Damage;
 
 pub const CACHE_LIMITS: Keyspace = Keyspace(0xff11);
 pub const LIMITS_KEY: &[u8] = b"limits";
+/// Holds the limits, out of force, from a forced recovery of a group until the other groups confirm them.
+pub const SUSPENDED_KEY: &[u8] = b"suspended";
 
 const ENTRY_LEN: usize = 11;
 

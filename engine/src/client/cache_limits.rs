@@ -34,8 +34,8 @@ fn decode(value: Option<ValueRef<'_>>) -> Result<BTreeMap<Keyspace, CacheLimit>>
         .map_err(|damage| damage.in_file(std::path::Path::new("the cache limits"), 0))
 }
 
-pub(super) fn stored_limits(tx: &Tx<'_>) -> Result<BTreeMap<Keyspace, CacheLimit>> {
-    decode(tx.get(CACHE_LIMITS, LIMITS_KEY)?)
+pub(super) fn stored_limits(tx: &Tx<'_>, key: &[u8]) -> Result<BTreeMap<Keyspace, CacheLimit>> {
+    decode(tx.get(CACHE_LIMITS, key)?)
 }
 
 /// Stores or removes the limit of a keyspace. With `must_write`, it writes even if nothing changes.
@@ -45,7 +45,7 @@ pub(super) fn store_limit(
     limit: Option<CacheLimit>,
     must_write: bool,
 ) -> Result<()> {
-    let mut limits = stored_limits(tx)?;
+    let mut limits = stored_limits(tx, LIMITS_KEY)?;
     if limits.remove(&keyspace) == limit && !must_write {
         return Ok(());
     }

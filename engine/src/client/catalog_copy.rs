@@ -2,13 +2,15 @@
 //! quorum may have missed changes, and takes them from another group (docs/internals/groups.md).
 //!
 //! Guards: the names of all copies are states of one history, and only move forward in it. Nothing
-//! tells which of two limits is the newer, so the one that evicts less remains.
+//! tells which of two limits is the newer, so the one that evicts less remains, and a recovered group
+//! applies none until then.
 
 use std::collections::BTreeMap;
 
 use corering_base::error::Result;
-use corering_base::ids::Keyspace;
+use corering_base::ids::{Expiry, Keyspace, Kind};
 use corering_base::pending::Pending;
+use corering_format::cache_limits::{CACHE_LIMITS, LIMITS_KEY, SUSPENDED_KEY, encode_limits};
 use corering_format::catalog::{ALLOCATION_KEY, Allocation, CATALOG, encode_number, name_key, number_key};
 
 use super::cache_limits::{store_limit, stored_limits};
@@ -27,9 +29,11 @@ pub struct CatalogCopy {
     /// The name of a dropped keyspace is empty.
     names: Vec<(Keyspace, Vec<u8>)>,
     limits: Vec<(Keyspace, CacheLimit)>,
+    /// The limits may have been lifted since, and are not in force.
+    pub is_suspended: bool,
 }
 
-crate::wire_structs!(CatalogCopy { last, lowest, names, limits });
+crate::wire_structs!(CatalogCopy { last, lowest, names, limits, is_suspended });
 
 impl CatalogCopy {
     fn read(tx: &Tx<'_>) -> Result<CatalogCopy> {
@@ -40,14 +44,17 @@ impl CatalogCopy {
         for number in (lowest.0..end.0).map(Keyspace) {
             names.extend(tx.get(CATALOG, &number_key(number))?.map(|name| (number, name.bytes.to_vec())));
         }
-        Ok(CatalogCopy { last, lowest, names, limits: Vec::from_iter(stored_limits(tx)?) })
+        let is_suspended = tx.has(CACHE_LIMITS, SUSPENDED_KEY)?;
+        let limits = Vec::from_iter(stored_limits(tx, if is_suspended { SUSPENDED_KEY } else { LIMITS_KEY })?);
+        Ok(CatalogCopy { last, lowest, names, limits, is_suspended })
     }
 
     /// What both should have.
     pub fn merge(self, other: CatalogCopy) -> CatalogCopy {
         let limits =
             self.limits.iter().filter_map(|(keyspace, own)| Some((*keyspace, other.milder_limit(*keyspace, *own)?)));
-        CatalogCopy { limits: limits.collect(), ..if other.is_newer_than(&self) { other } else { self } }
+        let (limits, is_suspended) = (limits.collect(), self.is_suspended && other.is_suspended);
+        CatalogCopy { limits, is_suspended, ..if other.is_newer_than(&self) { other } else { self } }
     }
 
     fn milder_limit(&self, keyspace: Keyspace, other: CacheLimit) -> Option<CacheLimit> {
@@ -93,12 +100,26 @@ impl Client {
         self.run_over(Keys::All, Vec::new(), durable(), |tx| CatalogCopy::read(tx))
     }
 
+    pub(crate) fn suspend_cache_limits(&self) -> Pending<()> {
+        self.run_over(Keys::All, Vec::new(), durable(), |tx| {
+            let limits = stored_limits(tx, LIMITS_KEY)?;
+            if limits.is_empty() {
+                return Ok(());
+            }
+            tx.put(CACHE_LIMITS, SUSPENDED_KEY, &encode_limits(&limits), Kind::BYTES, Expiry::NEVER)?;
+            limits.into_keys().try_for_each(|keyspace| store_limit(tx, keyspace, None, false))
+        })
+    }
+
     /// [Merges](CatalogCopy::merge) `copy` into this database's.
     pub fn adopt_catalog(&self, copy: CatalogCopy) -> Pending<()> {
         self.run_over(Keys::All, Vec::new(), durable(), move |tx| {
             let own = CatalogCopy::read(tx)?;
-            for (keyspace, limit) in &own.limits {
-                store_limit(tx, *keyspace, copy.milder_limit(*keyspace, *limit), false)?;
+            if !copy.is_suspended {
+                for (keyspace, limit) in &own.limits {
+                    store_limit(tx, *keyspace, copy.milder_limit(*keyspace, *limit), false)?;
+                }
+                tx.delete(CACHE_LIMITS, SUSPENDED_KEY)?;
             }
             if copy.is_newer_than(&own) { copy.replace_names(own, tx) } else { Ok(()) }
         })
@@ -114,7 +135,13 @@ mod tests {
         use EvictionPolicy::*;
         let copy = |limit: Option<(u64, EvictionPolicy)>| {
             let limits = Vec::from_iter(limit.map(|(bytes, policy)| (Keyspace(1), CacheLimit { bytes, policy })));
-            CatalogCopy { last: Keyspace::FIRST_INTERNAL, lowest: Keyspace::FIRST_INTERNAL, names: Vec::new(), limits }
+            CatalogCopy {
+                last: Keyspace::FIRST_INTERNAL,
+                lowest: Keyspace::FIRST_INTERNAL,
+                names: Vec::new(),
+                limits,
+                is_suspended: false,
+            }
         };
         let ever_milder =
             [Some((8, AllKeysLru)), Some((9, AllKeysLru)), Some((2, VolatileTtl)), Some((1, NoEviction)), None];
@@ -131,6 +158,7 @@ mod tests {
             lowest: Keyspace(last),
             names: vec![(Keyspace(last), Vec::new()); dropped],
             limits: Vec::new(),
+            is_suspended: false,
         };
         let from_empty = [(end, 0), (end - 1, 0), (end - 1, 1), (end - 2, 1), (end - 900, 1)];
         let around = [(first + 1, 8), (first, 8), (first, 9), (end - 1, 8), (end - 2, 7)];

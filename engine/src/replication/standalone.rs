@@ -182,6 +182,10 @@ pub(super) async fn flush_as_leader(replica: Replica, term: Term, executor: Rc<d
     let Promotion::Leader(engine, _) = replica.promote(term, executor).await? else {
         return Err(Error::invalid("the standalone replica did not become leader"));
     };
+    // One of several groups may have missed that a limit was lifted.
+    if engine.client().slots().is_some() {
+        engine.client().suspend_cache_limits().await?;
+    }
     engine.checkpoint_async().await?;
     engine.close_async().await
 }
