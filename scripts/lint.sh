@@ -27,7 +27,7 @@ lint_scripts() {
     git ls-files '*.sh' .ci/run | xargs shellcheck --severity=warning
     if [ ! -x "$tools/bin/mypy" ]; then
         "$python" -m venv "$tools"
-        "$tools/bin/pip" --disable-pip-version-check --quiet install 'ruff>=0.12,<1' 'mypy>=1.11,<2'
+        "$tools/bin/pip" --disable-pip-version-check --quiet install 'ruff>=0.17,<1' 'mypy>=2.5,<3'
     fi
     "$tools/bin/ruff" check --quiet .
     "$tools/bin/mypy" --strict scripts/*.py proof/src/*.py

@@ -19,5 +19,5 @@ cd "$work"
 node_modules/.bin/biome check --error-on-warnings .
 # One file at a time: each starts its own server.
 for file in *.test.mjs; do
-    timeout 180 node --test "$file"
+    timeout 180 node --test --test-reporter=tap "$file"
 done

@@ -47,8 +47,6 @@ has_program pkg-config   |pkg-config     |the test of the installed pkg-config f
 has_program xz           |xz-utils       |the databases of earlier releases
 has_program clang++      |clang          |comparing the C++ API with released versions
 has_program shellcheck   |shellcheck     |linting shell scripts
-has_program node         |nodejs         |Node.js Redis clients
-has_program npm          |npm            |Node.js Redis clients
 has_program chromium     |chromium       |the console's tests
 has_program promtool     |prometheus     |the tests of the alert rules and the dashboard
 has_program valgrind     |valgrind       |the C programs under valgrind
@@ -121,7 +119,7 @@ install_packages() {
 }
 
 if ! has_program cargo; then
-    say "cargo is missing: install Rust 1.90 or later with rustup, and put ~/.cargo/bin into PATH" >&2
+    say "cargo is missing: install Rust 1.100 or later with rustup, and put ~/.cargo/bin into PATH" >&2
     exit 1
 fi
 for component in fmt clippy; do
@@ -171,6 +169,14 @@ if ! PATH=$PATH:$tools/bin cargo nextest --version > /dev/null 2>&1 && has_progr
     say "installing cargo-nextest"
     micromamba create --yes --quiet --prefix "$tools" --override-channels --channel conda-forge cargo-nextest > /dev/null || true
 fi
+
+# Debian's Node.js is too old for the clients and the browser tests.
+has_node() { (. scripts/test-env.sh && node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)') 2> /dev/null; }
+if ! has_node && has_program micromamba; then
+    say "installing Node.js"
+    micromamba create --yes --quiet --prefix "${CARGO_TARGET_DIR:-$PWD/target}/node-conda" --override-channels --channel conda-forge nodejs=26 > /dev/null || true
+fi
+has_node || { say "Node.js 26 or later is missing: install it, or micromamba" >&2; exit 1; }
 
 # Report problems that no package fixes now, before they fail a hundred tests.
 if [ "$(cat /proc/sys/kernel/io_uring_disabled 2> /dev/null || echo 0)" = 2 ]; then

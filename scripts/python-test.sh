@@ -33,7 +33,7 @@ export CARGO_TARGET_DIR
 # Build the wheel and those of its dependencies.
 "$work/tools/bin/pip" --disable-pip-version-check --quiet wheel --wheel-dir "$work/dist" "$binding"
 "$work/tools/bin/pip" --disable-pip-version-check --quiet wheel --wheel-dir "$work/test-dist" \
-    'pytest>=8,<9' 'mypy>=1.11,<2' 'redis>=6.1,<7' 'celery>=5.5,<6' 'rq>=2.6,<4' 'huey>=2.5,<4' 'django>=4.2,<7' \
+    'pytest>=9,<10' 'mypy>=2.5,<3' 'redis>=8.2,<9' 'celery>=5.7,<6' 'rq>=3.1,<4' 'huey>=3.6,<4' 'django>=4.2,<7' \
     'django-cacheops>=7,<9' 'hiredis>=3.2,<4' 'rocksdict>=0.3.25,<0.4' 'lmdb>=1.5,<4' 'flask>=3,<4' 'gunicorn>=23' \
     'psycopg[binary]>=3.2,<4' 'gevent>=24' 'numpy>=2,<3'
 

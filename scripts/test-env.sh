@@ -12,8 +12,8 @@ peers=${CARGO_TARGET_DIR:-$PWD/target}/peers-conda
 [ ! -x "$peers/redis-8.8/bin/redis-server" ] || export CORERING_TEST_REDIS_8=${CORERING_TEST_REDIS_8:-$peers/redis-8.8/bin/redis-server}
 [ ! -x "$peers/valkey-9.1/bin/valkey-server" ] || export CORERING_TEST_VALKEY=${CORERING_TEST_VALKEY:-$peers/valkey-9.1/bin/valkey-server}
 
-# Where scripts/prepare.sh installs nextest if the machine has none.
-PATH=$PATH:${CARGO_TARGET_DIR:-$PWD/target}/nextest-conda/bin
+# Where scripts/prepare.sh installs Node.js and nextest if the machine lacks them.
+PATH=${CARGO_TARGET_DIR:-$PWD/target}/node-conda/bin:$PATH:${CARGO_TARGET_DIR:-$PWD/target}/nextest-conda/bin
 # Most tests wait for disks, sockets and timers. Those that only compute take two of these threads (.config/nextest.toml).
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((2 * $(nproc)))}
 

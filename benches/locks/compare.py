@@ -44,7 +44,7 @@ def in_venv():
         return
     if not python.exists():
         subprocess.run([sys.executable, "-m", "venv", VENV], check=True)
-        subprocess.run([python, "-m", "pip", "install", "-q", "redis==8.1.0"], check=True)
+        subprocess.run([python, "-m", "pip", "install", "-q", "redis==8.2.1"], check=True)
     os.execv(python, [str(python), __file__, *sys.argv[1:]])
 
 

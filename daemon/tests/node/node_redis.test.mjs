@@ -15,8 +15,8 @@ async function connected() {
 async function walked(iterator) {
     const seen = new Set();
     let given = 0;
-    for await (const one of iterator) {
-        seen.add(one.field ?? one.value ?? one);
+    for await (const page of iterator) {
+        for (const one of page) seen.add(one.field ?? one.value ?? one);
         given += 1;
         assert.ok(given < 20_000, "the iteration does not end");
     }
