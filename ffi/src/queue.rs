@@ -136,7 +136,7 @@ impl QueueState {
     }
 
     fn update(&self, change: impl FnMut(u64) -> Option<u64>) -> bool {
-        self.outstanding.fetch_update(Ordering::Relaxed, Ordering::Relaxed, change).is_ok()
+        self.outstanding.try_update(Ordering::Relaxed, Ordering::Relaxed, change).is_ok()
     }
 
     /// Completes a wait.

@@ -339,12 +339,9 @@ impl Buffer<'_> {
     /// Copies as much of `text` as fits, and zero-terminates it unless the capacity is 0.
     pub(crate) fn put_text(self, text: &str) {
         let Some(text_capacity) = self.capacity.checked_sub(1) else { return };
-        let mut len = text_capacity.min(text.len());
-        while !text.is_char_boundary(len) {
-            len -= 1;
-        }
+        let len = text.floor_char_boundary(text_capacity);
         self.put(&text.as_bytes()[..len]);
-        // SAFETY: `kept` is less than `capacity`.
+        // SAFETY: `len` is less than `capacity`.
         unsafe { self.dest.add(len).write(0) };
     }
 }

@@ -24,7 +24,7 @@ pub fn sparse(len: usize, start: &[u8], rest: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0; len];
     let start = &start[..start.len().min(len)];
     bytes[..start.len()].copy_from_slice(start);
-    for set in rest.chunks_exact(3) {
+    for set in rest.as_chunks::<3>().0 {
         let at = usize::from(u16::from_le_bytes([set[0], set[1]]));
         put(&mut bytes, at, &set[2..]);
     }

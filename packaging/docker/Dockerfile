@@ -1,5 +1,5 @@
 # The context is the root of the repository: `make image`.
-FROM rust:1-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN cargo build --locked --release -p corering && strip --strip-debug target/release/corering

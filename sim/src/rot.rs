@@ -55,7 +55,7 @@ fn swaps(disk: &Disk) -> Vec<((String, u64), (String, u64))> {
     for (path, _) in disk.files() {
         let bytes = disk.read(&path).unwrap_or_default();
         let mut first_empty = true;
-        for (block, content) in bytes.chunks_exact(BLOCK).enumerate() {
+        for (block, content) in bytes.as_chunks::<BLOCK>().0.iter().enumerate() {
             let location = ((path.clone(), block as u64), content.to_vec());
             if is_written(content) {
                 written.push(location);

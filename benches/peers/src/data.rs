@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_distr::{Distribution as _, Zipf};
 
 pub const VALUE_LEN: usize = 100;

@@ -27,8 +27,7 @@ impl PasswordHash {
         if text.len() != hash.0.len() * 2 {
             return None;
         }
-        for (byte, pair) in hash.0.iter_mut().zip(text.chunks_exact(2)) {
-            let [high, low] = *pair else { return None };
+        for (byte, &[high, low]) in hash.0.iter_mut().zip(text.as_chunks().0) {
             *byte = digit(high)? << 4 | digit(low)?;
         }
         Some(hash)

@@ -33,7 +33,7 @@ pub fn send_command(invitation: &str, command: &Value) -> Result<String, Refusal
         .ok_or_else(|| Refusal::Refused("the server returned no valid invitation".to_owned()))?;
     let open_stream = || {
         let stream = connect(&address, CONNECT_TIMEOUT)?;
-        set_timeouts(&stream, Some(REPLY_TIMEOUT).filter(|_| command["do"] != "backup"))?;
+        set_timeouts(&stream, (command["do"] != "backup").then_some(REPLY_TIMEOUT))?;
         NodeTls::new(&new_key()?).map_err(io::Error::other)?.connect(stream, &key)
     };
     let connect_failed = |error| Refusal::Wait(format!("cannot reach the leader's cluster port, {address}: {error}"));

@@ -1,6 +1,5 @@
 //! Applies changes of users, settings, scripts and functions to a running server.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -94,7 +93,7 @@ impl Listener for Shared {
             self.change_settings(|local| update.settings(local));
             let Ok(()) = self.change_users(|users| {
                 update.apply_to_users(users, &self.services.settings());
-                Ok::<(), Infallible>(())
+                Ok::<(), !>(())
             });
             self.pauses_for_earlier_requests().for_each(std::thread::sleep);
         }

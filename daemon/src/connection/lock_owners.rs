@@ -133,7 +133,10 @@ mod tests {
                     Adopt => owners.adopt(id),
                 }
             }
-            let ends = timers.into_iter().filter_map(|it| Some(it.due.as_secs()).filter(|_| owners.expire(id, it)));
+            let ends = timers.into_iter().filter_map(|it| {
+                let due = it.due.as_secs();
+                owners.expire(id, it).then_some(due)
+            });
             assert_eq!(Vec::from_iter(ends), expected.as_slice(), "{events:?}");
             assert!(owners.bindings.values().all(|binding| !binding.owners.is_empty()), "{events:?} leaks");
         }

@@ -264,7 +264,7 @@ impl Tracking {
     /// Removes the ids of former clients from one stripe, so that a call stays short.
     fn sweep(&self) {
         let take_one = |count: usize| count.checked_sub(1);
-        if self.stripes_to_sweep.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take_one).is_err() {
+        if self.stripes_to_sweep.try_update(Ordering::Relaxed, Ordering::Relaxed, take_one).is_err() {
             return;
         }
         let trackers = self.trackers.read();

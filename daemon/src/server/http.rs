@@ -6,7 +6,6 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::future::ready;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -153,7 +152,7 @@ pub fn serve_request(
     let socket = Socket { stream, has_head: &has_head, has_read: false, has_written: false };
     let service = service_fn(|request| {
         has_head.set(true);
-        ready(Ok::<_, Infallible>(respond(&request)))
+        ready(Ok::<_, !>(respond(&request)))
     });
     let connection = http1::Builder::new()
         .keep_alive(false)

@@ -135,7 +135,7 @@ impl ServingThreads {
             1 => Some(0),
             _ => Some(directive - 1),
         };
-        let directive = directive.fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement).ok()?;
+        let directive = directive.try_update(Ordering::Relaxed, Ordering::Relaxed, decrement).ok()?;
         Some(ShardId((directive >> 32) as u16 - 1))
     }
 

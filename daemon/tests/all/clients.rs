@@ -437,7 +437,7 @@ fn docs(client: &mut Client, name: &str) -> Vec<(String, Value)> {
     let reply = client.cmd(&format!("COMMAND DOCS {name}"));
     let [_, Value::Array(fields)] = reply.as_array().unwrap() else { panic!("{name}: {reply:?}") };
     let text = |value: &Value| String::from_utf8(value.as_bytes().unwrap().to_vec()).unwrap();
-    fields.chunks_exact(2).map(|field| (text(&field[0]), field[1].clone())).collect()
+    fields.as_chunks().0.iter().map(|[name, value]| (text(name), value.clone())).collect()
 }
 
 /// Apart from the manual, COMMAND DOCS is the only documentation of these commands.

@@ -46,7 +46,7 @@ fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
     let is = |key: &Value| key.as_bytes() == Some(name.as_bytes());
     let found = match value {
         Value::Map(pairs) => pairs.iter().find(|(key, _)| is(key)).map(|(_, value)| value),
-        Value::Array(items) => items.chunks_exact(2).find(|pair| is(&pair[0])).map(|pair| &pair[1]),
+        Value::Array(items) => items.as_chunks().0.iter().find(|[key, _]| is(key)).map(|[_, value]| value),
         _ => None,
     };
     found.unwrap_or_else(|| panic!("{name} in {value:?}"))

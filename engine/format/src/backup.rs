@@ -147,7 +147,7 @@ impl BackupRoot {
             }
             let tables: usize = manifest.runs.iter().map(Vec::len).sum();
             let fingerprints = reader.take(tables * 8, "the fingerprints of a shard's tables")?;
-            let fingerprints = fingerprints.chunks_exact(8).map(|bytes| fixed_u64(bytes, 0..8)).collect();
+            let fingerprints = fingerprints.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
             shards.push(BackupShard { manifest, fingerprints });
         }
         if shards.len() != usize::from(superblock.shards) || reader.remaining() != 0 {

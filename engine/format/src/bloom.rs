@@ -60,9 +60,8 @@ fn bit_of(hash: u64, word: usize) -> u32 {
 pub fn clear(groups: &mut [u8], hash: u64) {
     let at = group_of(hash, groups.len() / GROUP_LEN) * GROUP_LEN;
     let Some(group) = groups.get_mut(at..at + GROUP_LEN) else { return };
-    for (word, bytes) in group.chunks_exact_mut(4).enumerate() {
-        let old = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
-        bytes.copy_from_slice(&(old & !bit_of(hash, word)).to_le_bytes());
+    for (word, bytes) in group.as_chunks_mut().0.iter_mut().enumerate() {
+        *bytes = (u32::from_le_bytes(*bytes) & !bit_of(hash, word)).to_le_bytes();
     }
 }
 
@@ -109,9 +108,8 @@ impl BloomBuilder {
         let count = groups.len() / GROUP_LEN;
         for &hash in hashes {
             let at = group_of(hash, count) * GROUP_LEN;
-            for (word, bytes) in groups[at..at + GROUP_LEN].chunks_exact_mut(4).enumerate() {
-                let old = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
-                bytes.copy_from_slice(&(old | bit_of(hash, word)).to_le_bytes());
+            for (word, bytes) in groups[at..at + GROUP_LEN].as_chunks_mut().0.iter_mut().enumerate() {
+                *bytes = (u32::from_le_bytes(*bytes) | bit_of(hash, word)).to_le_bytes();
             }
         }
     }
@@ -185,10 +183,7 @@ impl<'a> BloomRef<'a> {
     /// Returns false only if the key is not in the table.
     pub fn may_hold(&self, hash: u64) -> bool {
         let Some(group) = self.group(hash) else { return true };
-        group.chunks_exact(4).enumerate().all(|(word, bytes)| {
-            let bits = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
-            bits & bit_of(hash, word) != 0
-        })
+        group.as_chunks().0.iter().enumerate().all(|(word, bits)| u32::from_le_bytes(*bits) & bit_of(hash, word) != 0)
     }
 }
 

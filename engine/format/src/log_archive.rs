@@ -28,7 +28,7 @@ use corering_runtime::cipher::{Cipher, Purpose};
 
 use super::damage::Damage;
 use super::encrypted_record::NOT_AUTHENTIC;
-use super::le::{Reader, fixed_u32, fixed_u64, u64_at};
+use super::le::{Reader, fixed_u32, u64_at};
 
 const MAGIC: Range<usize> = 0..4;
 const CRC: Range<usize> = MAGIC.end..MAGIC.end + 4;
@@ -187,7 +187,7 @@ pub fn decode(frame: &[u8]) -> Result<ArchiveFrame<'_>, Damage> {
         return Err(Damage::new(0, "incomplete or corrupt frame in the log archive"));
     }
     let payload = reader.take(fixed_u32(head, LEN) as usize, "a frame's payload")?;
-    let mut numbers = payload.chunks_exact(8).map(|bytes| fixed_u64(bytes, 0..8));
+    let mut numbers = payload.as_chunks().0.iter().copied().map(u64::from_le_bytes);
     let mut number =
         || numbers.next().ok_or_else(|| Damage::new(ARCHIVE_HEADER_LEN, "the frame's payload is too short"));
     match fixed_u32(head, KIND) {

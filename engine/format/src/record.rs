@@ -101,8 +101,8 @@ fn encode_header(header: &mut [u8], kind: u8, shards: usize, op_count: u32, comm
 pub fn encode<'a>(out: &mut [u8], commit_ts: CommitTs, shards: &[ShardId], ops: impl Iterator<Item = OpRef<'a>>) {
     let (header, rest) = out.split_at_mut(RECORD_HEADER_LEN);
     let (shard_list, mut rest) = rest.split_at_mut(shards.len() * SHARD_LEN);
-    for (out, shard) in shard_list.chunks_exact_mut(SHARD_LEN).zip(shards) {
-        out.copy_from_slice(&shard.0.to_le_bytes());
+    for (out, shard) in shard_list.as_chunks_mut::<SHARD_LEN>().0.iter_mut().zip(shards) {
+        *out = shard.0.to_le_bytes();
     }
     let mut count = 0u32;
     for op in ops {
@@ -140,7 +140,7 @@ pub struct ShardList<'a> {
 
 impl<'a> ShardList<'a> {
     pub fn iter(self) -> impl Iterator<Item = ShardId> + 'a {
-        self.bytes.chunks_exact(SHARD_LEN).map(|bytes| ShardId(u16::from_le_bytes([bytes[0], bytes[1]])))
+        self.bytes.as_chunks::<SHARD_LEN>().0.iter().map(|bytes| ShardId(u16::from_le_bytes(*bytes)))
     }
 }
 

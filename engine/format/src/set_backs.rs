@@ -18,7 +18,10 @@ pub fn encode(backs: &SetBacks) -> impl Iterator<Item = u8> + '_ {
 
 /// `None` if a pair is incomplete or there are too many.
 pub fn decode(bytes: &[u8]) -> Option<SetBacks> {
-    let pair = |pair| SetBack { up_to: CommitTs(fixed_u64(pair, UP_TO)), latest_ms: fixed_u64(pair, LATEST_MS) };
+    let pair = |pair: &[u8; PAIR_LEN]| SetBack {
+        up_to: CommitTs(fixed_u64(pair, UP_TO)),
+        latest_ms: fixed_u64(pair, LATEST_MS),
+    };
     let is_valid = bytes.len().is_multiple_of(PAIR_LEN) && bytes.len() <= SET_BACKS_MAX * PAIR_LEN;
-    is_valid.then(|| bytes.chunks_exact(PAIR_LEN).map(pair).collect())
+    is_valid.then(|| bytes.as_chunks().0.iter().map(pair).collect())
 }

@@ -161,7 +161,7 @@ impl BlockCache {
         let budget = Arc::clone(self.budget.get()?);
         let reserve = |bytes: u64, max: u64| {
             let add = |used: u64| Some(used + bytes).filter(|used| *used <= max);
-            budget.index_bytes.fetch_update(Relaxed, Relaxed, add).is_ok()
+            budget.index_bytes.try_update(Relaxed, Relaxed, add).is_ok()
         };
         let has_fences = reserve(fence_bytes, budget.max);
         let has_copy = has_fences && reserve(copy_bytes, budget.max - budget.max / 4);

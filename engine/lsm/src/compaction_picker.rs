@@ -61,7 +61,7 @@ impl CompactionJob {
         self.runs.len() > 1
             && self.bytes / tables.len() as u64 >= table_bytes_min
             && tables.iter().all(|table| !table.is_gap() && table.meta().ring_version == tables[0].meta().ring_version)
-            && tables.windows(2).all(|pair| pair[0].meta().upper < pair[1].meta().lower)
+            && tables.array_windows().all(|[left, right]| left.meta().upper < right.meta().lower)
     }
 }
 

@@ -176,7 +176,7 @@ impl RowIndex {
         let count = |tags: u64| (tags >> (8 * SLOTS)) as usize;
         let claim =
             |tags| (count(tags) < SLOTS).then(|| (tags + (1 << (8 * SLOTS))) | tag_of(hash) << (8 * count(tags)));
-        if let Ok(before) = bucket.tags.fetch_update(Relaxed, Relaxed, claim) {
+        if let Ok(before) = bucket.tags.try_update(Relaxed, Relaxed, claim) {
             bucket.rows[count(before)].store(row.len().min(ROW_LEN_MAX) << ADDRESS_BITS | address, Release);
         }
     }

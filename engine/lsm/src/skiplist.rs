@@ -69,12 +69,13 @@ impl<'a> Skiplist<'a> {
                 finger.before[level] = at;
             }
         }
-        for level in 0..node.height() {
-            node.set_next(level, finger.before[level].next(level));
+        let predecessors = &mut finger.before[..node.height()];
+        for (level, before) in predecessors.iter().enumerate() {
+            node.set_next(level, before.next(level));
         }
-        for level in 0..node.height() {
-            finger.before[level].set_next(level, Some(node));
-            finger.before[level] = node;
+        for (level, before) in predecessors.iter_mut().enumerate() {
+            before.set_next(level, Some(node));
+            *before = node;
         }
         finger.last = Some(node);
     }

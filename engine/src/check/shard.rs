@@ -115,8 +115,8 @@ fn read_manifest(
 fn check_numbers(manifest: &Manifest, full_path: &Path, out: &mut Findings<'_>) {
     let mut ids: Vec<u64> = manifest.runs.iter().flatten().map(|table| table.id).collect();
     ids.sort_unstable();
-    if let Some(pair) = ids.windows(2).find(|pair| pair[0] == pair[1]) {
-        out.damage(full_path, 0, format!("table {} is listed twice", pair[0]));
+    if let Some([id, _]) = ids.array_windows().find(|[id, next]| id == next) {
+        out.damage(full_path, 0, format!("table {id} is listed twice"));
     }
     if let Some(last) = ids.last().filter(|last| **last >= manifest.next_file) {
         out.damage(

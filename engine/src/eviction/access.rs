@@ -163,7 +163,7 @@ impl AccessTable {
 
     pub fn advance_clock(&self, now_ns: u64) {
         let now = now_ns >> TICK_LOG2;
-        let _ = self.clock.fetch_update(Relaxed, Relaxed, |clock| {
+        let _ = self.clock.try_update(Relaxed, Relaxed, |clock| {
             let tick = Access(clock).tick();
             (tick < now + TICKS_AHEAD_MAX).then(|| clock + (now.saturating_sub(tick).max(1) << TICK_SHIFT))
         });

@@ -133,8 +133,7 @@ impl HealthMonitor {
         }
         // The last frame may exceed the limit, so that a long one is not refused for ever.
         let take = |left: u64| (left > 0).then(|| left.saturating_sub(frame.len() as u64));
-        !appends_entries(frame)
-            || self.entry_bytes_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+        !appends_entries(frame) || self.entry_bytes_left.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
 
     /// The nodes whose replicas have too little space to vote, or to accept writes.

@@ -51,7 +51,7 @@ impl Root {
     }
 
     fn load(bytes: &[u8]) -> Option<Root> {
-        let mut words = bytes.chunks_exact(8).map(|w| u64::from_le_bytes(w.try_into().expect("8 bytes")));
+        let mut words = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes);
         Some(Root { epoch: words.next()?, from: words.next()?, before: words.next()? })
     }
 }

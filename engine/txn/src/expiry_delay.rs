@@ -65,7 +65,7 @@ impl ExpiryDelay {
     #[inline]
     pub fn begin(&self, now: &mut Now, clock: &dyn Clock) {
         self.first_expiry.store(0, Relaxed);
-        let _ = self.time.fetch_update(SeqCst, SeqCst, |time| {
+        let _ = self.time.try_update(SeqCst, SeqCst, |time| {
             if time > now.unix_ms {
                 *now = clock.now();
             }

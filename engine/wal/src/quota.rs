@@ -33,7 +33,7 @@ impl Quota {
     /// Takes all of the bytes, or none.
     pub fn draw(&self, bytes: u64) -> bool {
         let limit = self.limit.load(Relaxed).saturating_sub(self.reserved());
-        self.drawn.fetch_update(Relaxed, Relaxed, |drawn| drawn.checked_add(bytes).filter(|sum| *sum <= limit)).is_ok()
+        self.drawn.try_update(Relaxed, Relaxed, |drawn| drawn.checked_add(bytes).filter(|sum| *sum <= limit)).is_ok()
     }
 
     /// Reserves the bytes of something that the leader has stored already.

@@ -37,7 +37,7 @@ fn check_with(input: &[u8], find: Find) {
     let mut input = Input::new(input);
     let mut log_buffer = vec![0; SLOTS * SLOT_LEN];
     let mut written = Vec::new();
-    for (i, slot) in log_buffer.chunks_exact_mut(SLOT_LEN).enumerate() {
+    for (i, slot) in log_buffer.as_chunks_mut::<SLOT_LEN>().0.iter_mut().enumerate() {
         written.extend(fill_slot(slot, i as u64, &mut input));
     }
     written.sort_by_key(|batch: &BufferedBatch| batch.lsn);
@@ -48,7 +48,7 @@ fn check_with(input: &[u8], find: Find) {
         assert_eq!(find(&log_buffer, ID, EPOCH, last.lsn), std::slice::from_ref(last), "the log has the others");
     }
 
-    for change in input.rest().chunks_exact(3) {
+    for change in input.rest().as_chunks::<3>().0 {
         let at = usize::from(u16::from_le_bytes([change[0], change[1]])) % log_buffer.len();
         log_buffer[at] ^= change[2];
     }

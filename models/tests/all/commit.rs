@@ -132,10 +132,10 @@ impl Protocol {
                 };
                 let open = self.bug == Bug::NoGate || (0..self.shards).all(has_arrived);
                 if open {
-                    for other in 0..self.shards {
+                    for (other, shard) in state.shards.iter_mut().enumerate().take(self.shards) {
                         let opens = has(shards, other) && (self.bug != Bug::NoGate || other == at);
                         if opens {
-                            state.shards[other].visible += 1;
+                            shard.visible += 1;
                         }
                     }
                     state.seen.insert((number, shards));

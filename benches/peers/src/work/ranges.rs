@@ -86,7 +86,7 @@ fn warm_up_log(store: &dyn Store) -> Outcome<()> {
 /// Returns the keys that remain.
 fn delete_small_ranges(store: &dyn Store, keys: &[Key]) -> Outcome<Vec<Key>> {
     let mut remaining = Vec::new();
-    for chunk in keys.chunks_exact(STRIDE) {
+    for chunk in keys.as_chunks::<STRIDE>().0 {
         store.delete_range(&chunk[0], &chunk[DELETED], Level::NoWait)?;
         remaining.extend_from_slice(&chunk[DELETED..]);
     }

@@ -65,11 +65,8 @@ impl Channel {
         let known = welcome.groups.iter().copied().filter(|start| given.contains(start));
         let bounds = Vec::from_iter(BTreeSet::from_iter(known.chain([given.start, given.end])));
         let mut new = BTreeMap::new();
-        for ends in bounds.windows(2) {
-            new.insert(
-                ends[0],
-                Channel::with(self.dialer.for_group(ends[0]), Arc::clone(&self.common), ends[0]..ends[1])?,
-            );
+        for &[start, end] in bounds.array_windows() {
+            new.insert(start, Channel::with(self.dialer.for_group(start), Arc::clone(&self.common), start..end)?);
         }
         children.own.end = given.start;
         children.by_first_slot.extend(new.clone());

@@ -4,7 +4,6 @@
 //! restart and copy from each other, and the leader changes at any moment.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use corering_acl::{Accounts, Login, LoginRefresh, Users};
@@ -52,7 +51,7 @@ impl SimNode {
             let update = Update { snapshot, edits: diff(&self.snapshot.entries, &snapshot.entries), arrival };
             let Ok(()) = self.accounts.change(|users| {
                 update.apply_to_users(users, &Settings::default());
-                Ok::<(), Infallible>(())
+                Ok::<(), !>(())
             });
             self.logins.retain_mut(|(login, _)| login.refresh(&self.accounts) != LoginRefresh::Deleted);
             self.snapshot = snapshot.clone();

@@ -391,8 +391,7 @@ pub(super) fn output_limits(text: &str, current: [OutputLimit; 2]) -> Result<[Ou
         return invalid("Wrong number of arguments in buffer limit configuration.");
     }
     let [mut normal, mut pubsub] = current;
-    for group in words.chunks_exact(4) {
-        let [class, hard, soft, seconds] = group else { continue };
+    for [class, hard, soft, seconds] in words.as_chunks().0 {
         let class = class.to_ascii_lowercase();
         if !matches!(class.as_str(), "normal" | "slave" | "replica" | "pubsub") {
             return invalid("Invalid client class specified in buffer limit configuration.");

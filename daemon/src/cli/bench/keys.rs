@@ -1,7 +1,7 @@
 //! Generators of benchmark keys and values.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_distr::{Distribution as _, Zipf};
 
 use super::plan::{Distribution, Plan};

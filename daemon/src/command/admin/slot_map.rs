@@ -46,12 +46,12 @@ pub fn primaries(cluster: &dyn Cluster, report: &ClusterReport) -> Option<Vec<Pr
     let mut bounds = vec![0];
     bounds.extend(map.ranges().iter().flat_map(|slots| [slots.start(), slots.end()]).chain([SlotRange::ALL.end()]));
     bounds.dedup();
-    for pair in bounds.windows(2) {
-        let leader = view.groups.get(&GroupId(pair[0])).and_then(|group| group.leader);
+    for &[start, end] in bounds.array_windows() {
+        let leader = view.groups.get(&GroupId(start)).and_then(|group| group.leader);
         let leads =
             |it: &Primary| leader.is_some_and(|node| node.0 == it.node.number && !report.unreachable.contains(&node.0));
         let at = all.iter().position(leads).unwrap_or(own);
-        all[at].slots.extend(SlotRange::new(pair[0], pair[1]));
+        all[at].slots.extend(SlotRange::new(start, end));
     }
     for Primary { node, .. } in Vec::from_iter(all.extract_if(.., |it| it.slots.is_empty())) {
         let stores = |slots: &&SlotRange| {

@@ -174,7 +174,7 @@ impl<'a> Follower<'a> {
         });
     }
 
-    fn follow(&mut self) -> Result<std::convert::Infallible, LoadError> {
+    fn follow(&mut self) -> Result<!, LoadError> {
         let mut link = self.synchronize()?;
         let (shared, host, port) = (self.shared, self.host.clone(), self.port);
         let mut clock = SourceClock::new(Box::new(move || Link::open(shared, &host, port).ok()));

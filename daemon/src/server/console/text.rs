@@ -47,5 +47,5 @@ pub fn items(value: &Value) -> &[Value] {
 
 /// The glob pattern of all names that start with `prefix`.
 pub fn prefix_pattern(prefix: &[u8]) -> Vec<u8> {
-    prefix.iter().flat_map(|byte| [b'\\', *byte]).chain([b'*']).collect()
+    prefix.iter().flat_map(|byte| [b'\\', *byte]).chain(*b"*").collect()
 }

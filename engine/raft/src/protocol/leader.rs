@@ -192,7 +192,7 @@ impl Consensus {
         if self.is_changing_members() {
             return reject("another membership change is in progress");
         }
-        if members.windows(2).any(|pair| pair[0].id == pair[1].id) || !members.iter().any(|member| member.is_voter) {
+        if members.array_windows().any(|[a, b]| a.id == b.id) || !members.iter().any(|member| member.is_voter) {
             return reject("members must have distinct ids, and at least one must be a voter");
         }
         if members.iter().any(|member| member.is_voter && config.member(member.id).is_none()) {

@@ -184,7 +184,7 @@ impl Walk {
             96 if self.rng.one_in(4) => self.crash(at, now),
             97 if self.rng.one_in(20) => {
                 let (from, to) = (ReplicaId(self.rng.between(1, 3)), ReplicaId(self.rng.between(1, 3)));
-                self.partition = Some((from, to)).filter(|_| self.rng.coin());
+                self.partition = self.rng.coin().then_some((from, to));
             }
             _ => {
                 let through = LogIndex(self.rng.below(raft.commit_index().0 + 1));

@@ -89,7 +89,7 @@ impl TableManager {
         let (bytes, surveyed) = (self.tables().value_bytes(), &self.collector.surveyed_bytes);
         let start = |percent_min, calm_bytes| {
             let sweep = Sweep { after: Default::default(), end_file: self.next_file(), percent_min, calm_bytes };
-            self.collector.sweep.set(Some(sweep).filter(|_| bytes > 0));
+            self.collector.sweep.set((bytes > 0).then_some(sweep));
         };
         if limits.runs_max == 0 {
             let percent = if limits == CompactionLimits::FULL { 0 } else { TABLE_PERCENT_RECLAIMING };

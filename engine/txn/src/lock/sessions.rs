@@ -142,7 +142,7 @@ impl Sessions {
             let longer = |deadline: u64| {
                 is_live_at(deadline, now_ms).then(|| deadline.max(now_ms.saturating_add(session.ttl_ms)))
             };
-            session.deadline_ms.fetch_update(Ordering::AcqRel, Ordering::Acquire, longer)
+            session.deadline_ms.try_update(Ordering::AcqRel, Ordering::Acquire, longer)
         })?;
         moved.map(drop).map_err(|_| LockError::NoSession { id: key.id })
     }

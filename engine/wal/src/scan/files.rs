@@ -102,12 +102,12 @@ impl LogScanner<'_> {
             }
         }
         live.sort_by_key(|s| s.sequence);
-        if let Some(pair) = live.windows(2).find(|pair| pair[0].base > pair[1].base) {
-            let path = self.dir.full_path(&self.dir.file_path(pair[1].sequence));
+        if let Some([before, after]) = live.array_windows().find(|[before, after]| before.base > after.base) {
+            let path = self.dir.full_path(&self.dir.file_path(after.sequence));
             return Err(Error::corrupt(
                 path,
                 24,
-                format!("the segment begins at {}, before its predecessor at {}", pair[1].base, pair[0].base),
+                format!("the segment begins at {}, before its predecessor at {}", after.base, before.base),
             ));
         }
         Ok(SegmentFiles { live, preallocated, incomplete })

@@ -76,7 +76,7 @@ impl LogScanner<'_> {
             if available == 0 {
                 break;
             }
-            for block in reader.bytes_from(at)[..available].chunks_exact(BLOCK) {
+            for block in reader.bytes_from(at)[..available].as_chunks::<BLOCK>().0 {
                 if let DecodedHeader::Valid(header) = decode_header(block)
                     && self.belongs_to_log(&header)
                 {

@@ -28,7 +28,7 @@ impl Spanning {
         for at in (args.len() - count..args.len()).filter(|at| matches!(request.arg(*at), b"$" | b"+")) {
             let info = command(&[b"xinfo", b"stream", request.arg(at - count)]);
             let info = to_value(self.run(&values, attempt, info.request()).await?).ok();
-            let mut fields = info.iter().flat_map(|info| info.as_array().unwrap_or_default().chunks_exact(2));
+            let mut fields = info.iter().flat_map(|info| info.as_array().unwrap_or_default().as_chunks::<2>().0);
             let last = fields.find(|field| field[0].as_bytes() == Some(b"last-generated-id"));
             args[at] = last.and_then(|field| field[1].as_bytes()).unwrap_or(b"0").to_vec();
         }
