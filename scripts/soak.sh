@@ -80,7 +80,7 @@ soak_clients() (
     bash scripts/test.sh python node
     export CORERING_TEST_SERVER=$target/debug/corering CORERING_TEST_TAKE_OVERS=100 PYTHONDONTWRITEBYTECODE=1
     (cd daemon/tests/redis_py && "$python" -m pytest -q -s -p no:cacheprovider test_cluster_clients.py soak_workers.py soak_slot_port.py)
-    export CORERING_TEST_ROOT=$PWD
+    export CORERING_TEST_ROOT=$PWD PATH=$target/node-conda/bin:$PATH
     for file in cluster_clients.test.mjs bullmq.soak.mjs slot_port.soak.mjs; do node --test "$target/node-test/$file"; done
     (cd daemon/tests/redis_py && CORERING_TEST_ROLE=grown "$python" -m pytest -q -p no:cacheprovider test_programs.py)
     CORERING_TEST_ROLE=grown node --test "$target/node-test/bullmq.test.mjs"
