@@ -18,10 +18,10 @@ pub fn new_dir(what: &str) -> tempfile::TempDir {
         .unwrap_or_else(|e| panic!("cannot create a directory in {}: {e}", parent.display()))
 }
 
-/// A directory under `target/`, whatever that is called. The executable is in
-/// `target/PROFILE/deps`.
+/// A directory under `target/`, whatever that is called.
 fn build_dir() -> PathBuf {
     let program = std::env::current_exe().expect("a running program has a path");
-    let target = program.ancestors().nth(3).expect("cargo builds into target/PROFILE/deps");
-    target.join("bench-data")
+    // Cargo keeps this file in `target/PROFILE`.
+    let profile = program.ancestors().find(|dir| dir.join(".cargo-lock").exists());
+    profile.unwrap_or(&program).with_file_name("bench-data")
 }

@@ -73,9 +73,8 @@ impl CoreringC {
 /// The directory of libcorering.so, which is that of this executable.
 fn library_dir() -> Outcome<PathBuf> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
-    let dir = program.parent().ok_or("the executable has no parent directory")?;
-    // A test executable is one directory deeper.
-    let near = [dir, dir.parent().unwrap_or(dir)].into_iter().find(|dir| dir.join("libcorering.so").exists());
+    // A test executable is four directories deeper.
+    let near = program.ancestors().skip(1).take(5).find(|dir| dir.join("libcorering.so").exists());
     near.map(Path::to_path_buf)
         .ok_or(format!("no libcorering.so beside {}: cargo build --release -p corering-ffi", program.display()))
 }

@@ -12,11 +12,13 @@ pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the workspace").to_path_buf()
 }
 
-/// The shared library of this build, which cargo puts next to the test binary.
+/// The shared library of this build. `cargo test` leaves it in `build/PACKAGE/HASH/out`, and tells no test the hash.
 pub fn library() -> PathBuf {
-    let library = std::env::current_exe().expect("the test has a path").with_file_name("libcorering.so");
-    assert!(library.exists(), "{} is not there: cargo builds the cdylib for a test of the crate", library.display());
-    library
+    let program = std::env::current_exe().expect("the test has a path");
+    let builds = std::fs::read_dir(program.ancestors().nth(3).expect("the package's directory")).expect("its builds");
+    let libraries = builds.flatten().map(|build| build.path().join("out/libcorering.so"));
+    let newest = libraries.filter_map(|library| Some((library.metadata().ok()?.modified().ok()?, library))).max();
+    newest.expect("cargo builds the cdylib for a test of the crate").1
 }
 
 /// A directory for this test's files.
