@@ -74,12 +74,21 @@ impl ScriptScheduler {
     pub fn may_finish(&mut self, session: &mut Session, writes: bool) -> Result<bool, CommandError> {
         let is_current =
             if session.info().is_killed() { Err(DISCONNECTED) } else { self.admission.is_current(session) };
-        self.is_paused = (writes || self.wrote) && session.pauses_writes();
-        if self.is_paused || !matches!(is_current, Ok(true)) {
-            self.has_new_rules |= !matches!(is_current, Ok(true));
+        let is_paused = self.note_pause(session, writes);
+        if !matches!(is_current, Ok(true)) {
+            self.has_new_rules = true;
             self.receives.clear();
         }
-        Ok(is_current? && !self.is_paused)
+        Ok(is_current? && !is_paused)
+    }
+
+    /// Returns whether the attempt must be discarded, because its writes are now paused.
+    pub fn note_pause(&mut self, session: &Session, writes: bool) -> bool {
+        self.is_paused = (writes || self.wrote) && session.pauses_writes();
+        if self.is_paused {
+            self.receives.clear();
+        }
+        self.is_paused
     }
 
     /// Waits for the end of a pause that has discarded the last attempt. Returns whether there was one.

@@ -1,6 +1,7 @@
 //! Applies changes of users, settings, scripts and functions to a running server.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use corering_acl::Users;
@@ -57,8 +58,10 @@ impl Shared {
     pub fn pauses_for_earlier_requests(&self) -> impl Iterator<Item = Duration> {
         let (mut clients, fences) = (self.registry.all_with_forwarded(), self.fences.requested());
         pauses_while(move || {
-            clients.retain(|client| client.rights.is_wait_revoked());
-            !clients.is_empty() || !self.fences.are_passed(&fences)
+            !self.fences.are_passed(&fences) || {
+                clients.retain(|client| client.rights.is_wait_revoked() || client.is_committing.load(Ordering::SeqCst));
+                !clients.is_empty()
+            }
         })
     }
 

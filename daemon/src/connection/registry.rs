@@ -79,6 +79,8 @@ pub struct ClientInfo {
     command_name: fn(u32) -> &'static str,
     flags: AtomicU32,
     killed: AtomicBool,
+    /// An interactive transaction is committing over groups, which a fence on its thread does not wait for.
+    pub is_committing: AtomicBool,
     keyspace: AtomicU16,
     protocol: AtomicU16,
     command: AtomicU32,
@@ -464,6 +466,7 @@ impl Registry {
             redirect: AtomicI64::new(-1),
             queued: AtomicI64::new(-1),
             queued_bytes: AtomicUsize::new(0),
+            is_committing: AtomicBool::new(false),
             mailbox: Mailbox::default(),
             rights: LivePermissions::default(),
             socket: OnceLock::new(),

@@ -14,6 +14,7 @@ pub mod receivers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use corering_engine::Error;
@@ -158,6 +159,7 @@ impl Spanning {
     async fn commit(
         mut self,
         session: &Session,
+        scheduler: &mut ScriptScheduler,
         mut attempt: ScriptAttempt,
         receipt: impl FnOnce(ReceiptOrder) -> Vec<u8>,
     ) -> CommandResult {
@@ -169,7 +171,7 @@ impl Spanning {
         }
         // The groups may have taken long to answer.
         let is_given_up = session.is_abandoned() && self.waited + started.elapsed() > STALL_MIN;
-        if is_given_up || permissions::have_changed(session) {
+        if is_given_up || permissions::have_changed(session) || scheduler.note_pause(session, self.writes) {
             return Err(CONFLICT);
         }
         session.ctx().commit_script(attempt, receipt).await?.then(|| self.txn.committed()).ok_or(CONFLICT)
@@ -223,7 +225,7 @@ pub async fn commit<T>(
             }
             match result {
                 AttemptResult::Done(value) => {
-                    spanning.commit(session, attempt, |order| receipt(&value, order)).await?;
+                    spanning.commit(session, scheduler, attempt, |order| receipt(&value, order)).await?;
                     Ok(Some(value))
                 }
                 AttemptResult::Retry(capacity) => Err(capacity.await.map_or_else(CommandError::from, |()| CONFLICT)),
@@ -292,7 +294,13 @@ pub async fn run_request(session: &mut Session, request: Request<'_>) -> Command
         Some(_) => {
             run::record(session, entry, request, async |session| run_on_keys(session, entry, request).await).await
         }
-        None => interactive::run(session, entry, request).await,
+        None => {
+            let decides = matches!(entry.command.name, "tx.commit" | "tx.prepare" | "tx.commitprepared");
+            session.info().is_committing.store(decides, Ordering::SeqCst);
+            let outcome = interactive::run(session, entry, request).await;
+            session.info().is_committing.store(false, Ordering::SeqCst);
+            outcome
+        }
     };
     if may_block {
         permissions::end_wait(session, entry, request)?;
