@@ -296,6 +296,18 @@ def test_a_process_that_is_stopped_loses_its_lock(tmp_path: Path) -> None:
     assert said == "fenced\nNone\n" and holder.returncode == 0
 
 
+@pytest.mark.parametrize("permits", [0, 2])
+def test_a_killed_pooled_session_fails_one_acquire_at_most(db: corering.Database, permits: int) -> None:
+    lock = db.semaphore("l", permits) if permits else db.lock("l")
+    with lock:
+        killed = lock.session.id
+    db.kill_session(killed)
+    with contextlib.suppress(corering.NoSessionError), lock:
+        pass
+    with lock:
+        assert lock.session.id != killed
+
+
 def test_a_lost_shared_lock_cannot_be_upgraded(db: corering.Database) -> None:
     with db.session() as a, db.session() as b:
         lock = a.lock("l", mode="shared", lease=0.02)

@@ -197,25 +197,46 @@ def test_an_interrupted_scan_or_mirror_has_no_gap(tmp_path: Path, monkeypatch: p
         assert scan.seek() and mirror.next(0) and dict(scan) == mirror.entries and len(mirror.entries) == 800
 
 
+def interrupt_within(function: str, events: Iterator[int], at: int) -> None:
+    """A profile function stands for the handler. It raises at one of the calls and returns within a function."""
+
+    def interrupt(frame: Any, event: str, _: object) -> None:
+        # A handler runs at the start of a function, and after a call of a C function.
+        if event in ("call", "c_return") and is_within(frame.f_back if event == "call" else frame) and next(events) == at:
+            raise KeyboardInterrupt
+
+    def is_within(frame: Any) -> bool:
+        return frame is not None and (frame.f_code.co_name == function or is_within(frame.f_back))
+
+    sys.setprofile(interrupt)
+
+
+def test_an_interrupted_upgrade_leaves_the_lock_shared(db: corering.Database) -> None:
+    def run(at: int) -> bool:
+        events = itertools.count()
+        with db.lock("l", mode="shared", durability="none") as lock:
+            try:
+                interrupt_within("upgrade", events, at)
+                lock.upgrade()
+            except KeyboardInterrupt:
+                assert [(part.mode, part.count) for part in db.lock_info("l")] == [("shared", 1)], at
+                db.put(b"k", b"v", guard=lock, durability="none")
+            finally:
+                sys.setprofile(None)
+        assert not lock.held and db.lock_info("l") == [], at
+        return next(events) > at
+
+    assert next(at for at in itertools.count() if not run(at)) > 10
+
+
 @pytest.mark.parametrize("outer", ["none", "same object", "other object"])
 def test_an_interrupted_release_is_finished(db: corering.Database, outer: str) -> None:
-    """A profile function stands for the handler, which raises at each call and return in turn."""
-
     def run(at: int) -> bool:
         lock, events = db.lock("l", durability="none"), itertools.count()
-
-        def interrupt(frame: Any, event: str, _: object) -> None:
-            # A handler runs at the start of a function, and after a call of a C function.
-            if event in ("call", "c_return") and is_releasing(frame.f_back if event == "call" else frame) and next(events) == at:
-                raise KeyboardInterrupt
-
-        def is_releasing(frame: Any) -> bool:
-            return frame is not None and (frame.f_code.co_name == "_release" or is_releasing(frame.f_back))
-
         with {"none": contextlib.nullcontext(), "same object": lock, "other object": db.lock("l", durability="none")}[outer]:
             try:
                 with contextlib.suppress(KeyboardInterrupt), lock:
-                    sys.setprofile(interrupt)
+                    interrupt_within("_release", events, at)
             finally:
                 sys.setprofile(None)
             assert [part.count for part in db.lock_info("l")] == ([] if outer == "none" else [1]), at

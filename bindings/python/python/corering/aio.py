@@ -668,7 +668,7 @@ class AsyncDatabase(Completions):
 
         done = await self._wait_for_grant(hold.session, lock.name, lock._upgrade_options(timeout), undo)
         hold.token = done.version
-        finishing = self._threads.run(lambda: lock._finish_upgrade(hold, done.integer))
+        finishing = self._threads.run(lambda: lock._finish_upgrade(hold, done.integer, ffi.new("uint32_t *")))
 
         async def downgrade() -> None:
             with contextlib.suppress(Error):

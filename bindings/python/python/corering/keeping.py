@@ -208,11 +208,14 @@ class KeepAlive:
         gives_up = self.has_stranded_lock and self._lease.denied is not None
         status: int = lib.CORERING_ERROR_DENIED if gives_up else lib.corering_session_keep_alive(self._thread.db, self.key)
         if gives_up or self._lease.is_ended_by(status):
-            # Unless it was closed meanwhile.
-            if self._is_active:
-                self.lost = error(status, "the session could not be kept alive")
-            self.stop()
+            self.note_end(status)
         return status >= 0
+
+    def note_end(self, status: int) -> None:
+        """Records the loss of the session, unless it was closed meanwhile."""
+        if self._is_active:
+            self.lost = error(status, "the session could not be kept alive")
+        self.stop()
 
     def _renew(self, hold: Hold, lease: _Lease) -> bool:
         token = hold.token

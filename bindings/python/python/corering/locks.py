@@ -547,7 +547,10 @@ class Lock:
             if is_block:
                 with self._mutex:
                     self._open_blocks += [hold for hold in self._holds if hold.session is session]
-        except BaseException:
+        except BaseException as cause:
+            if parties and isinstance(cause, NoSessionError):
+                # The pool then replaces the session.
+                session._keep_alive.note_end(lib.CORERING_ERROR_NO_SESSION)
             # A signal handler may have raised after the grant. A lock that the caller never got
             # must not stay held.
             if grant.token:
@@ -675,16 +678,21 @@ class Lock:
         if self._loop_thread is threading.current_thread():
             warn("Lock.upgrade blocks the event loop, and so the other holders; use `await db.upgrade(lock)`")
         hold = self._upgradable()
-        grant = ffi.new("corering_grant *")
+        grant, left = ffi.new("corering_grant *"), ffi.new("uint32_t *", _NOT_CALLED)
         try:
             hold.session._request_grant(self.name, self._upgrade_options(timeout), grant)
             hold.token = int(grant.token)
-        except BaseException:
-            if grant.token:
-                # A signal handler raised after the grant.
+            self._finish_upgrade(hold, grant.count, left)
+        except BaseException as cause:
+            # A signal handler may have raised after the grant.
+            if grant.token and left[0] == _NOT_CALLED:
                 self._undo_upgrade(hold, int(grant.token))
+            elif grant.token and not isinstance(cause, NotHeldError):
+                # The engine may still count the shared hold.
+                hold.tenure.unknown_upgrades += left[0] == 0
+                with contextlib.suppress(Error):
+                    cleans_up(self._downgrade)(hold)
             raise
-        self._finish_upgrade(hold, grant.count)
 
     def _upgradable(self) -> Hold:
         """The hold, unless the session has a later one, which the engine would upgrade in its place."""
@@ -706,11 +714,11 @@ class Lock:
         with contextlib.suppress(Error):
             self._downgrade(hold)
 
-    def _finish_upgrade(self, hold: Hold, count: int) -> None:
+    def _finish_upgrade(self, hold: Hold, count: int, left: Any) -> None:
         """The shared hold and the grant are one hold with a count of two, so this releases it once.
         If the shared hold was lost, that releases the lock.
         """
-        session, name, left = hold.session, self.name, ffi.new("uint32_t *")
+        session, name = hold.session, self.name
         check(lib.corering_lock_release(session._db, session._key, name, len(name), hold.token, self._options, left, ffi.NULL))
         # The grant's count may include an earlier request with an unknown outcome, which was undone since.
         if count < 2 or left[0] == 0:
