@@ -13,7 +13,7 @@ use std::sync::Arc;
 use corering_engine::backup::{BackupStats, BackupTarget, ClusterBackup, ClusterBackupOptions, GroupCapture};
 use corering_engine::pending::pending;
 use corering_engine::prepared::PreparedInfo;
-use corering_engine::raft::{RaftGroup as _, Term};
+use corering_engine::raft::{FeatureLevel, RaftGroup as _, Term};
 use corering_engine::runtime::{Executor, Host, ShardMain};
 use corering_engine::slots::SlotRange;
 use corering_engine::wire::Wire;
@@ -304,6 +304,12 @@ impl Groups {
         if let Some(down) = self.health(&view, &[]).iter().find(|health| health.leader.is_none()) {
             return Err((GroupId::of(down.slots), CallError::Unavailable));
         }
+        // After a forced recovery, a group may lack named keyspaces and cache limits for a moment.
+        let recoveries = self.recoveries();
+        if !recoveries.is_empty() && self.feature_level() > FeatureLevel::GROUPS {
+            let compared = self.call_with_retry::<()>(executor, GroupId::ROOT, Call::AwaitCatalogs(recoveries.clone()));
+            compared.await.map_err(|error| (GroupId::ROOT, error))?;
+        }
         let mut groups = Vec::from_iter(view.groups.into_keys());
         // Only to save memory: a capture keeps its memtables.
         let _ = self.call_each::<()>(executor, &groups, Call::Flush).await;
@@ -318,6 +324,9 @@ impl Groups {
         let is_empty = !self.call_each::<bool>(executor, &groups, Call::Capture(attempt)).await?.contains(&false);
         // Last, so that it has the end of every session that a group has acted on.
         self.call_each::<bool>(executor, &[GroupId::ROOT], Call::Capture(attempt)).await?;
+        if self.recoveries() != recoveries {
+            return Err((GroupId::ROOT, CallError::Unavailable));
+        }
         groups.push(GroupId::ROOT);
         Ok(Captured { attempt, groups, is_empty })
     }

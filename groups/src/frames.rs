@@ -80,6 +80,8 @@ pub enum Call {
     /// Lists the prepared transactions, which the capture then requires to be the same.
     ListPrepared(u64),
     Capture(u64),
+    /// To the root group: unavailable until it has compared the catalogs after these [recoveries](crate::Groups::recoveries).
+    AwaitCatalogs(Vec<(GroupId, u64)>),
     WriteBackup {
         attempt: u64,
         target: BackupTarget,
@@ -158,7 +160,7 @@ wire_enums! {
         40 => Deadlock(call), 41 => AwaitKeys(poll),
         3 => Flush, 4 => Pause(attempt), 5 => Capture(attempt), 6 => WriteBackup { attempt, target },
         60 => RemoveEarlierBackups(target), 61 => Maintain { id, task }, 62 => Describe(request),
-        63 => PauseBesidePrepared(attempt), 64 => ListPrepared(attempt),
+        63 => PauseBesidePrepared(attempt), 64 => ListPrepared(attempt), 65 => AwaitCatalogs(recoveries),
         7 => Txn { id, step }, 8 => Outcome(id), 9 => RunAhead { id, token, commands },
         20 => PauseFor { owner, step }, 21 => Settle, 22 => LockLost(lost),
         23 => SnapshotAll { is_exact }, 24 => CaptureSnapshots { slots, exact, views },

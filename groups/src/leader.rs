@@ -87,6 +87,11 @@ pub(crate) enum Resignation {
 }
 
 impl Leader {
+    /// At the root group: whether it has made the groups' catalogs equal since these [recoveries](Groups::recoveries).
+    pub fn has_compared_catalogs(&self, recoveries: &[(GroupId, u64)]) -> bool {
+        self.catalog_repair.lock().covers == recoveries
+    }
+
     pub(crate) fn new(local: &LocalReplica, term: Term, engine: Engine) -> Leader {
         let (calls, guests, barrier, gate, coordinator, participant, grow) = Default::default();
         Leader {
@@ -389,6 +394,9 @@ impl Groups {
             Call::Pause(attempt) => encoded(leader.pause(attempt, self.failover_ns(), &**executor).await),
             Call::PauseBesidePrepared(attempt) => {
                 encoded(leader.pause_beside_prepared(attempt, self.failover_ns(), &**executor).await)
+            }
+            Call::AwaitCatalogs(recoveries) => {
+                encoded(leader.has_compared_catalogs(&recoveries).then_some(()).ok_or(CallError::Unavailable))
             }
             Call::ListPrepared(attempt) => encoded(leader.list_prepared(attempt)),
             Call::Txn { id, step } => self.participate(leader, drafts, id, step, &**executor).await,

@@ -5,14 +5,15 @@
 
 use std::rc::Rc;
 
-use super::{Group, Query, is_unavailable};
+use super::{Group, Query, is_unavailable, unavailable};
 use crate::engine::CatalogCopy;
 use crate::engine::runtime::{Executor, TaskClass};
 use crate::{Error, Result};
 
 impl Group {
-    pub(super) fn may_have_unequal_catalogs(&self) -> bool {
-        self.groups.recoveries() != self.leader.catalog_repair.lock().covers
+    /// At the root group: fails while its catalog may lack what another group knows.
+    pub(crate) fn require_equal_catalogs(&self) -> Result<()> {
+        self.leader.has_compared_catalogs(&self.groups.recoveries()).then_some(()).ok_or_else(unavailable)
     }
 
     /// Call it regularly at the root group. `report` gets the errors that may last.

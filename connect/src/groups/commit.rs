@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use corering_groups::{CallError, DecisionRecord, join_all};
 
-use super::{Span, Step, decode, is_unavailable, unavailable};
+use super::{Span, Step, decode, is_unavailable};
 use crate::Result;
 use crate::engine::Committed;
 use crate::engine::prepared::{check_name, is_intent_conflict};
@@ -93,8 +93,8 @@ impl Span {
         groups.push(self.home_group());
         self.run_in::<usize>(&groups, step).await?;
         // Only now is a group known that has just been recovered.
-        if self.group.may_have_unequal_catalogs() {
-            return Err(self.abort(unavailable()));
+        if let Err(error) = self.group.require_equal_catalogs() {
+            return Err(self.abort(error));
         }
         self.needs_commit = true;
         let committed = self.finish(None, None).await?;

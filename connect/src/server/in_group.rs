@@ -307,6 +307,14 @@ impl Session {
                 group.await_session_end(id, executor).await;
                 Ok(ended)
             }
+            Request::Keyspaces => {
+                group.require_equal_catalogs()?;
+                self.execute_here(header, request).await
+            }
+            Request::Keyspace { name, op: KeyspaceOp::Find } if client.find_keyspace(name)?.is_none() => {
+                group.require_equal_catalogs()?;
+                self.execute_here(header, request).await
+            }
             Request::Keyspace { name, op: KeyspaceOp::Drop } => {
                 encoded(self.own_span(group, false)?.change_catalog(Step::DropKeyspace { name }).await? == 1)
             }

@@ -7,6 +7,7 @@ use corering_connect::Connection;
 use corering_engine::raft::store::RaftStore;
 use corering_engine::runtime::Host as _;
 use corering_engine::runtime::host::Machine;
+use corering_engine::{Engine, Keyspace};
 
 use crate::cluster_groups::{admin, expect, text};
 use crate::common::cluster::Cluster;
@@ -141,6 +142,7 @@ fn a_recovered_group_gets_the_keyspaces_that_it_has_missed() {
         await_status(&cluster, "1 of 3 voters can fail");
 
         let db = connect();
+        assert_eq!(db.keyspaces().unwrap().len(), 2, "{stale}");
         until("a keyspace is created", || db.keyspace("next").wait().is_ok());
         let next = open(&db, "next");
         let names = [("again", again), ("created", created), ("next", next)].map(|(name, it)| (name.into(), it));
@@ -173,6 +175,22 @@ fn a_recovered_group_evicts_nothing_until_its_limit_is_confirmed() {
         }
         cluster.nodes[0].take().unwrap().kill();
     }
+}
+
+#[test]
+fn a_backup_right_after_a_recovery_has_the_cache_limits() {
+    let mut cluster = two_groups(&[]);
+    Client::connect(cluster.port(0)).ok("CACHE.LIMIT 0 200000 allkeys-lru");
+    until("node 0 has it", || cluster.lag(0) == Some(0));
+    (0..3).for_each(|node| cluster.stop(node));
+    tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(0)]);
+    cluster.start(0, &[]);
+    let [backup, restored] = ["backup", "restored"].map(|name| cluster.dir(0).with_file_name(name));
+    until("it is backed up", || cluster.run(&["cluster", "backup", backup.to_str().unwrap()]).is_ok());
+    tool(0, &["restore"], &[&backup, &restored]);
+    let engine = Engine::open(&restored, Default::default()).unwrap();
+    assert_eq!(engine.client().cache_limit(Keyspace(0)).map(|limit| limit.bytes), Some(200_000));
+    engine.close().unwrap();
 }
 
 #[test]

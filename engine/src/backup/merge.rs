@@ -16,7 +16,7 @@ use corering_base::options::Compression;
 use corering_base::ring::Ring;
 use corering_base::slots::{SlotRange, slot_of};
 use corering_format::block::Op;
-use corering_format::cache_limits::{CACHE_LIMITS, LIMITS_KEY};
+use corering_format::cache_limits::CACHE_LIMITS;
 use corering_format::commit_outcome::COMMIT_OUTCOMES;
 use corering_format::manifest::Manifest;
 use corering_format::placement::{is_stored_on, slot_key};
@@ -162,7 +162,7 @@ fn sources_of(tables: &TableSet) -> Vec<Source> {
 fn is_taken_from(slots: SlotRange, keyspace: Keyspace, key: &[u8]) -> bool {
     match slot_key(keyspace, key) {
         Some(key) => slots.contains(slot_of(key)),
-        None if keyspace == CACHE_LIMITS => slots.contains(0) && key == LIMITS_KEY,
+        None if keyspace == CACHE_LIMITS => slots.contains(0),
         None => slots.is_empty(),
     }
 }
