@@ -162,6 +162,7 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     let stranger = first_node(&["--groups-per-node", "1"], &[], |_| ());
     admin(&stranger, &["grow"]);
     let is_protected = || tool(4, &["backup"], &[&stranger.dir(0), &backup]).contains("a backup of another database");
+    expect(&mut Client::connect(stranger.port(0)), "SET probe 1 => OK\nDEL probe => 1");
     assert!(is_protected());
     Client::connect(stranger.port(0)).ok("SET own 1");
     assert!(is_protected());
@@ -172,6 +173,9 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     expect(&mut client, "MSET a 1 b 1 => OK\nSAVE => OK");
     assert!(!backup.join("tables").exists() && is_protected());
     assert_eq!([metric(&cluster, "backups_total"), metric(&stranger, "backup_failing")].map(|it| it as u64), [3, 1]);
+    let single = home.path().join("single");
+    corering_engine::Engine::open(&single, Default::default()).unwrap().close().unwrap();
+    assert!(tool(1, &["backup", "--replace"], &[&single, &backup]).contains("the backup of a grown cluster"));
     expect(&mut client, "MSET a 2 b 2 => OK\nCACHE.LIMIT 0 NONE => OK\nCACHE.LIMIT 3 7000000 volatile-ttl => OK");
     let assert_limits_are_current = |server: &Server| {
         let info = server.client().cmd("INFO everything");

@@ -24,9 +24,9 @@ use corering_runtime::{Fs, OpenMode};
 
 use super::capture::{Capture, ShardCapture};
 use super::copier::{TableCopier, TransferMethod};
-use super::emptiness::is_empty;
+use super::emptiness::{has_no_keys, is_empty};
 use super::restore::open_backup_table;
-use super::store::{BackupStore, backup_table_path, check_data_key, cluster_of, has_data, is_of_other_cluster};
+use super::store::{BackupStore, backup_table_path, check_data_key, cluster_of, has_data, named_cluster};
 use super::{Backup, BackupOptions, BackupReport, LostRange};
 use crate::client::Client;
 use crate::encryption::copy_keyring;
@@ -48,9 +48,11 @@ pub async fn create_backup(
     let cluster = if record.is_replica { cluster_of(&source) } else { 0 };
     // Each replica of a cluster has an identity of its own, and any of them may be the leader that
     // makes the next backup. But an empty cluster may have been recreated after a loss of all nodes.
-    if !options.replace_other
-        && (!record.is_replica || ((is_empty(client) || is_of_other_cluster(dest, cluster)) && has_data(dest)?))
-    {
+    let may_be_foreign = || match named_cluster(dest) {
+        Some(named) => is_empty(client) || cluster != 0 && named != cluster,
+        None => has_no_keys(client),
+    };
+    if !options.replace_other && (!record.is_replica || may_be_foreign() && has_data(dest)?) {
         check_lineage(&store, &source, record.db_id)?;
     }
     copy_keyring(&source, dest)?;

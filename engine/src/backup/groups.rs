@@ -23,11 +23,11 @@ use corering_runtime::{Fs, Host, OpenMode, ShardMain};
 
 use super::capture::Capture;
 use super::create::write_backup;
-use super::emptiness::is_empty;
+use super::emptiness::has_no_keys;
 use super::restore::DirLock;
 use super::store::{
-    BACKUP_ROOT_FILE, BackupStore, TABLES, UNFINISHED, check_data_key, cluster_of, has_data, is_of_other_cluster, list,
-    list_destination, lock, read_root_file,
+    BACKUP_ROOT_FILE, BackupStore, TABLES, UNFINISHED, check_data_key, cluster_of, has_data, list, list_destination,
+    lock, named_cluster, read_root_file,
 };
 use super::{BackupReport, TableCopier};
 use crate::encryption::{copy_keyring, has_keyring};
@@ -101,8 +101,9 @@ impl ClusterBackup {
         let fs = host.fs_at(Path::new(&options.dir))?;
         list_destination(&fs, is_cluster_entry)?;
         let (_lock, earlier) = (lock(&fs)?, latest(&fs)?);
+        let own = cluster_of(&host.fs());
         let is_foreign = earlier.is_some_and(|earlier| earlier.cluster != cluster)
-            || is_of_other_cluster(&fs, cluster_of(&host.fs())) && has_data(&fs)?;
+            || named_cluster(&fs).is_some_and(|named| own != 0 && named != own) && has_data(&fs)?;
         if is_foreign && !options.replace_other {
             return Err(other_backup_error(&fs));
         }
@@ -219,7 +220,7 @@ impl Engine {
     #[doc(hidden)]
     pub async fn capture_group(&self) -> Result<GroupCapture> {
         let client = self.client();
-        Ok(GroupCapture { capture: Capture::take_without_flush(&client).await?, is_empty: is_empty(&client) })
+        Ok(GroupCapture { capture: Capture::take_without_flush(&client).await?, is_empty: has_no_keys(&client) })
     }
 
     /// Writes a capture of this engine beside the group's earlier images.

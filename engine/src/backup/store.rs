@@ -166,9 +166,9 @@ pub fn cluster_of(replica: &Arc<dyn Fs>) -> u64 {
     RaftStore::peek_record(replica).map_or(0, |member| member.cluster)
 }
 
-/// Whether there is a backup of one group that is known to be another cluster's.
-pub fn is_of_other_cluster(fs: &Arc<dyn Fs>, cluster: u64) -> bool {
-    cluster != 0 && read_backup_root(fs).is_ok_and(|backup| ![0, cluster].contains(&backup.cluster))
+/// The cluster that a backup of one group names, if there is one.
+pub fn named_cluster(fs: &Arc<dyn Fs>) -> Option<u64> {
+    read_backup_root(fs).ok().map(|backup| backup.cluster).filter(|cluster| *cluster != 0)
 }
 
 /// Whether there is a backup with at least one table of data.
@@ -208,9 +208,11 @@ pub fn list_destination(fs: &Arc<dyn Fs>, is_allowed: fn(&str) -> bool) -> Resul
         .find(|name| ![LOCK_FILE, KEYRING_FILE, BACKUP_ROOT_FILE, TABLES, UNFINISHED].contains(&name.as_str()))
     {
         let root = fs.root();
-        let what =
-            format!("{} holds {foreign}, which is not part of a backup: choose an empty directory", root.display());
-        return Err(Error::invalid(what));
+        let what = match names.iter().any(|name| is_complete_marker(name)) && is_cluster_entry(foreign) {
+            true => "the backup of a grown cluster, which only a grown cluster can replace".to_owned(),
+            false => format!("{foreign}, which is not part of a backup"),
+        };
+        return Err(Error::invalid(format!("{} holds {what}: choose an empty directory", root.display())));
     }
     Ok(names)
 }

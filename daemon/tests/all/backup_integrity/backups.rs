@@ -419,8 +419,17 @@ fn a_cluster_keeps_a_foreign_backup_and_any_leader_replaces_its_own() {
     let back_up = |cluster: &Cluster, flags: &[&str]| {
         corering(&[&["backup", text(&cluster.dir(cluster.leader())), text(&image)], flags].concat())
     };
-    let (status, stderr) = expect_failure(&back_up(&cluster, &[]));
-    assert!(status == 1 && stderr.contains("another database"), "{stderr}");
+    let probed = Cluster::new(&[]);
+    for command in ["CACHE.LIMIT 1 1mb allkeys-lru", "HSET probe a 1", "DEL probe"] {
+        assert!(!Client::connect(probed.port(probed.leader())).cmd(command).is_error());
+    }
+    for empty in [&cluster, &probed] {
+        let (status, stderr) = expect_failure(&back_up(empty, &[]));
+        assert!(status == 1 && stderr.contains("another database"), "{stderr}");
+    }
+    Client::connect(probed.port(probed.leader())).ok("SET key 1");
+    expect_success(&back_up(&probed, &[]));
+    drop(probed);
 
     // A backup that has only the catalog is empty too, so the next leader may replace it.
     expect_success(&back_up(&cluster, &["--replace"]));
