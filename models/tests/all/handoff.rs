@@ -1,7 +1,6 @@
 //! loom tests of the engine's inter-thread hand-off primitives. They run in every interleaving, or
 //! with bounded preemptions for three threads. Each bug in `unsound.rs` must be found by a test.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 
 use corering_models::error::Error;
@@ -12,9 +11,8 @@ use loom::sync::Arc;
 use loom::sync::atomic::{AtomicBool, AtomicUsize};
 use loom::thread;
 
-/// Whether some interleaving fails. Its panic appears in the test's output.
 fn finds_bug(program: impl Fn() + Send + Sync + 'static) -> bool {
-    catch_unwind(AssertUnwindSafe(|| loom::model(program))).is_err()
+    crate::panics(|| loom::model(program))
 }
 
 /// Explores every interleaving with at most three preemptions. Three threads have too many

@@ -4,7 +4,6 @@
 
 use std::collections::VecDeque;
 use std::future::Future;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Waker};
@@ -15,9 +14,8 @@ use loom::sync::atomic::AtomicUsize;
 use loom::sync::{Arc, Mutex};
 use loom::thread;
 
-/// Whether some interleaving fails. Its panic appears in the test's output.
 fn finds_bug(program: impl Fn() + Send + Sync + 'static) -> bool {
-    catch_unwind(AssertUnwindSafe(|| model(program))).is_err()
+    crate::panics(|| model(program))
 }
 
 /// Explores every interleaving with at most three preemptions.
