@@ -162,7 +162,7 @@ fn backups_go_on_after_a_cluster_has_grown_and_the_tools_see_all_groups() {
     let stranger = first_node(&["--groups-per-node", "1"], &[], |_| ());
     admin(&stranger, &["grow"]);
     let is_protected = || tool(4, &["backup"], &[&stranger.dir(0), &backup]).contains("a backup of another database");
-    expect(&mut Client::connect(stranger.port(0)), "SET probe 1 => OK\nDEL probe => 1");
+    expect(&mut Client::connect(stranger.port(0)), "MSET a 1 b 1 => OK\nDEL a b => 2");
     assert!(is_protected());
     Client::connect(stranger.port(0)).ok("SET own 1");
     assert!(is_protected());

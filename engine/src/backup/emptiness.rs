@@ -4,9 +4,10 @@
 use corering_base::error::Result;
 use corering_base::ids::Keyspace;
 use corering_format::manifest::TableMeta;
-use corering_format::services::{BARRIERS, QUEUES, SAGAS};
+use corering_format::services::SERVICE_DATA;
+use corering_lsm::source::Source;
 
-use crate::client::{Client, ScanRange};
+use crate::client::Client;
 
 /// A replica with more entries is no new one, and is not searched for a live key.
 const NEW_ENTRIES_MAX: usize = 10_000;
@@ -28,7 +29,7 @@ pub fn is_empty(client: &Client) -> bool {
     })
 }
 
-/// Also true of a new replica that has only settings, sessions, or keys that are gone again.
+/// Also true of a new replica that has only settings, functions, sessions, empty queues, or keys that are gone again.
 pub fn has_no_keys(client: &Client) -> bool {
     let entries = client.shards().iter().map(|shard| {
         let (state, _) = shard.view.latest();
@@ -39,13 +40,26 @@ pub fn has_no_keys(client: &Client) -> bool {
     is_empty(client) || entries.sum::<usize>() < NEW_ENTRIES_MAX && matches!(has_live_key(client), Ok(false))
 }
 
+/// Looks each stored key up. A scan would wait for the memtables to be sorted, and keep them so.
 fn has_live_key(client: &Client) -> Result<bool> {
-    let view = client.view()?;
-    for keyspace in client.stored_keyspaces(Keyspace(0))?.into_iter().chain([QUEUES, SAGAS, BARRIERS]) {
-        let mut scan = client.scan(&view, ScanRange::all(keyspace))?;
-        while let Some((key, _)) = scan.next_key()? {
-            if !is_catalog_key(keyspace, key) {
-                return Ok(true);
+    let is_live = |keyspace: Keyspace, key: &[u8]| {
+        let is_of_user = keyspace < Keyspace::FIRST_INTERNAL && !Keyspace::OF_DAEMON.contains(&keyspace);
+        (is_of_user || keyspace == SERVICE_DATA) && client.get_with(keyspace, key, |it| it.is_some()).unwrap_or(true)
+    };
+    for shard in client.shards() {
+        let (state, _) = shard.view.latest();
+        let mut in_memory = state.sealed.iter().chain([&state.active]).flat_map(|table| table.entries_so_far());
+        if in_memory.any(|entry| is_live(entry.keyspace, entry.key)) {
+            return Ok(true);
+        }
+        for run in state.tables.runs() {
+            let mut cursor = Source::Run(run.clone()).cursor()?;
+            cursor.seek(Keyspace(0), &[])?;
+            while let Some((keyspace, key)) = cursor.key() {
+                if is_live(keyspace, key) {
+                    return Ok(true);
+                }
+                cursor.next_key()?;
             }
         }
     }

@@ -420,14 +420,18 @@ fn a_cluster_keeps_a_foreign_backup_and_any_leader_replaces_its_own() {
         corering(&[&["backup", text(&cluster.dir(cluster.leader())), text(&image)], flags].concat())
     };
     let probed = Cluster::new(&[]);
-    for command in ["CACHE.LIMIT 1 1mb allkeys-lru", "HSET probe a 1", "DEL probe"] {
-        assert!(!Client::connect(probed.port(probed.leader())).cmd(command).is_error());
+    let mut client = Client::connect(probed.port(probed.leader()));
+    for command in ["CACHE.LIMIT 1 1mb allkeys-lru", "HSET probe a 1", "DEL probe", "MQ.CONFIG q VISIBILITY 5000"] {
+        assert!(!client.cmd(command).is_error(), "{command}");
     }
+    assert!(
+        !client.call(&["FUNCTION", "LOAD", "#!lua name=l\nredis.register_function('f', function() end)"]).is_error()
+    );
     for empty in [&cluster, &probed] {
         let (status, stderr) = expect_failure(&back_up(empty, &[]));
         assert!(status == 1 && stderr.contains("another database"), "{stderr}");
     }
-    Client::connect(probed.port(probed.leader())).ok("SET key 1");
+    client.ok("SET key 1");
     expect_success(&back_up(&probed, &[]));
     drop(probed);
 
