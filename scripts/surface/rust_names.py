@@ -20,6 +20,7 @@ def plain(page: str) -> str:
 
 def comparable(declaration: str) -> str:
     """Removes what callers do not depend on: parameter names, the choice between an item's names, and rustdoc's layout."""
+    declaration = declaration.replace(" ⓘ", "")
     for former, name in ALIASES.items():
         declaration = re.sub(rf"\b{former}\b", name, declaration)
     if re.match(r"(pub )?(const |async )?fn |pub trait ", declaration):
