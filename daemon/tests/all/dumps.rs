@@ -132,6 +132,7 @@ fn payloads_of_redis_8_and_valkey_9_are_restored() {
     let mut client = server.client();
     for (keys, pending) in [(payloads::REDIS_8_8, "2 1-1 2-1 c 1"), (payloads::VALKEY_9_1, "2 1-1 2-1 c 2")] {
         keys.iter().for_each(|(key, hex)| assert_eq!(restore(&mut client, key, hex), "OK", "{key}"));
+        assert_eq!(client.cmd("XINFO CONSUMERS x g").as_array().map(<[_]>::len), Some(1));
         expect(
             &mut client,
             &[

@@ -174,7 +174,8 @@ pub(super) fn write_stream(edit: &mut Edit<'_>, stream: &Stream) -> corering_eng
             is_uncounted: false,
         };
         set_progress(edit, &group.name, progress)?;
-        for consumer in &group.consumers {
+        // The holder of the entries that XNACK has released is no consumer.
+        for consumer in group.consumers.iter().filter(|it| !it.name.is_empty() || it.seen_ms != 0) {
             mark_seen(edit, &group.name, &consumer.name, consumer.seen_ms)?;
         }
         for pending in &group.pending {
