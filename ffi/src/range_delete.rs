@@ -45,7 +45,7 @@ fn range_of(c: &Caller, raw: *const corering_scan_options, db: &Db) -> Result<Sc
 /// its guards and durability apply. With several shards the call always waits for the disk.
 ///
 /// Owns: the caller keeps both options.
-/// Writes: to `version`, if not null, the commit's version; 0 if the bounds allow no key.
+/// Writes: to `version`, if not null, the commit's version. It may be 0 if the bounds allow no key.
 /// Threads: any; blocks until the write is durable.
 /// Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BUSY; NO_SPACE; POISONED;
 ///   the failures of guards.

@@ -271,7 +271,7 @@ public:
     }
     /// Deletes all keys of a range atomically, in a time that does not depend on their number. A
     /// range without bounds is its whole keyspace. It must have no limit, snapshot or
-    /// `strings_only`. Returns the commit version; 0 if the bounds allow no key.
+    /// `strings_only`. Returns the commit version, which may be 0 if the bounds allow no key.
     result<std::uint64_t> try_erase_range(const range &keys, const write_options &options = {}) {
         const auto bounds = keys.raw();
         const auto raw = options.raw();
