@@ -15,7 +15,7 @@ use corering_base::options::Options;
 use corering_base::slots::SlotRange;
 use corering_raft::format::member::MemberRecord;
 use corering_raft::store::{RaftStore, RecoveredStore};
-use corering_raft::{Bootstrap, LogId, LogIndex, Member, Term};
+use corering_raft::{Bootstrap, FeatureLevel, LogId, LogIndex, Member, Term};
 use corering_runtime::{Executor, Fs, Host};
 
 use super::standalone::{SoloGroup, flush_as_leader, skip_commits, update_superblock};
@@ -43,7 +43,9 @@ pub async fn make_sole_voter(
     if !is_half_done(&**host, dir)? {
         let (record, bootstrap) = apply_log(host, options, executor, child_host).await?;
         staging = staging_dir(&record);
-        bootstrap.create_with(&host.fs_at(&dir.join(&staging))?, record.algorithm)?;
+        // The other members may run an older build. A new learner has yet to hear of the group's level.
+        let level = record.group_level.max(FeatureLevel::GROUPS);
+        bootstrap.create_at_level(&host.fs_at(&dir.join(&staging))?, record.algorithm, level)?;
     }
     install(&fs, &staging).map_err(|error| Error::io("replace the Raft log in", fs.root(), error))?;
     // A leftover directory does no harm.

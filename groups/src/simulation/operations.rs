@@ -1,8 +1,11 @@
 //! An operator's work: repeated backups, the recovery of a lost quorum, and uneven load.
 
 use std::rc::Rc;
+use std::sync::mpsc::Receiver;
 
 use corering_engine::backup::ClusterBackupOptions;
+use corering_engine::raft::FeatureLevel;
+use corering_engine::raft::store::RaftStore;
 use corering_engine::replication::make_sole_voter;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
@@ -85,6 +88,20 @@ fn a_crash_at_each_write_of_a_backup_leaves_the_earlier_one_or_the_new_one() {
     });
 }
 
+/// Starts to make the first node's replica the only voter of the first group.
+fn start_recovery(cluster: &Cluster) -> Receiver<corering_engine::Result<()>> {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let sim = cluster.world.machine(FIRST);
+    let dir = GroupId(0).dir();
+    let host = sim.host_at(dir.to_str().unwrap());
+    let executor = sim.executor("tool");
+    let options = Options { segment_bytes: 64 << 10, ..Options::default() };
+    drop(sim.spawn("tool", async move {
+        sender.send(make_sole_voter(&host, &dir, options, &executor, &|_| unreachable!()).await)
+    }));
+    receiver
+}
+
 /// Returns whether the tool crashed. It is then run again.
 fn recover_with_crash(seed: u64, point: u64) -> bool {
     with_cluster(
@@ -98,26 +115,17 @@ fn recover_with_crash(seed: u64, point: u64) -> bool {
             cluster.run_for(50 * MS);
             let before = cluster.view().groups[&GroupId(0)].term;
             (0..3).for_each(|node| cluster.crash(NodeId(node), CrashKind::Machine));
-            let (sim, (sender, receiver), mut has_crashed) =
-                (cluster.world.machine(FIRST), std::sync::mpsc::channel(), false);
-            let start_tool = || {
-                let (dir, executor, sender) = (GroupId(0).dir(), sim.executor("tool"), sender.clone());
-                let (host, options) =
-                    (sim.host_at(dir.to_str().unwrap()), Options { segment_bytes: 64 << 10, ..Options::default() });
-                drop(sim.spawn("tool", async move {
-                    sender.send(make_sole_voter(&host, &dir, options, &executor, &|_| unreachable!()).await)
-                }));
-            };
+            let (sim, mut has_crashed) = (cluster.world.machine(FIRST), false);
             sim.crash_at(sim.crash_points() + point, Phase::Before);
-            start_tool();
+            let mut result = start_recovery(cluster);
             if cluster.world.run_for(5000 * MS).is_err() {
                 has_crashed = true;
                 cluster.crash(FIRST, CrashKind::Machine);
-                start_tool();
+                result = start_recovery(cluster);
                 assert!(cluster.world.run_for(5000 * MS).is_ok());
             }
             sim.clear_crash_point();
-            receiver.try_iter().last().unwrap().unwrap_or_else(|error| panic!("point {point}: {error}"));
+            result.try_recv().unwrap().unwrap_or_else(|error| panic!("point {point}: {error}"));
             cluster.crash(FIRST, CrashKind::Machine);
             cluster.start(FIRST);
             assert_eq!(cluster.block_on(async |cluster| cluster.get(&keys()[1]).await).unwrap(), Some(vec![1]));
@@ -146,6 +154,31 @@ fn one_replica_recovers_its_group_despite_a_crash_at_each_write() {
     let points = for_each_seed(0..1, |seed| (0..).take_while(|point| recover_with_crash(seed, *point)).count());
     println!("crash points: {points:?}");
     assert!(points.iter().all(|points| *points > 20));
+}
+
+/// A higher level would lock out the nodes that have yet to be upgraded.
+#[test]
+fn a_recovered_group_keeps_its_feature_level() {
+    with_cluster(
+        0,
+        3,
+        Link::RELIABLE,
+        |_| (),
+        |cluster| {
+            cluster.split_into(1);
+            (0..3).for_each(|node| cluster.crash(NodeId(node), CrashKind::Machine));
+            let fs = cluster.world.machine(FIRST).host_at(GroupId(0).dir().to_str().unwrap()).fs();
+            let mut store = RaftStore::open(&fs, 64 << 10).unwrap().store;
+            assert!(store.set_group_level(FeatureLevel::GROUPS));
+            // This saves the record.
+            store.record_no_vote_period(store.record().no_vote_ns + 1).unwrap();
+            drop(store);
+            let result = start_recovery(cluster);
+            assert!(cluster.world.run_for(5000 * MS).is_ok());
+            result.try_recv().unwrap().unwrap();
+            assert_eq!(RaftStore::peek_record(&fs).unwrap().group_level, FeatureLevel::GROUPS);
+        },
+    );
 }
 
 #[test]
