@@ -10,12 +10,14 @@ A console block that begins with `$ redis-cli -p 6380` alone is one connection, 
 that are others each time are put into the commands that follow.
 
 Of the pages in EXAMPLES the console blocks with redis-cli are run in the same way, and programs that say what they print.
+The tutorial's program also runs on `corering cluster demo`, before and after its leader is killed.
 
 Usage: python3 scripts/readme-test.py [README.md]      CARGO_TARGET_DIR and CORERING_PYTHON as one would think.
 """
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 import signal
@@ -34,7 +36,9 @@ PYTHON = os.environ.get("CORERING_PYTHON", str(TARGET / "python-test/clean/bin/p
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("CORERING_")}
 PATIENCE_SECONDS = 60
 WANTED = ("c", "python", "console", "sh")
-EXAMPLES = tuple(f"docs/{page}.md" for page in ("c-abi", "cpp", "python", "porting", "locks", "transactions", "watch", "security"))
+EXAMPLES = tuple(
+    f"docs/{page}.md" for page in ("tutorial", "c-abi", "cpp", "python", "porting", "locks", "transactions", "watch", "security")
+)
 ASK = "redis-cli -p 6380"
 PROMPT = "127.0.0.1:6380> "
 # Numbers of commits, ids and secrets.
@@ -224,6 +228,48 @@ def run_examples(page: Path) -> int:
     return failures
 
 
+def run_on_demo(code: str, work: Path) -> None:
+    """Runs the tutorial's program on the demo cluster, kills the leader, and runs it again."""
+    program = str(BUILT / "corering")
+    arguments = [program, "cluster", "demo", "--port", "0"]
+    with subprocess.Popen(arguments, env=ENVIRONMENT, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as demo:
+        try:
+            assert demo.stdout
+            # The demo exits if a node does not start in time.
+            banner = "".join(itertools.takewhile(lambda line: "is ready" not in line, demo.stdout))
+            nodes = re.findall(r"^node \d: 127\.0\.0\.1:(\d+), process (\d+)$", banner, flags=re.MULTILINE)
+            if len(nodes) != 3 or demo.poll() is not None:
+                raise Wrong(f"the demo did not start three nodes:\n{banner}")
+            shop = [PYTHON, "-W", "error", "-c", code, f"corering://127.0.0.1:{nodes[1][0]}"]
+            compare(code, run(shop, work))
+            status = run([program, "cluster", "--port", nodes[1][0]], work)
+            leader = re.search(r"^(\d) .* leads ", status, flags=re.MULTILINE)
+            if not leader:
+                raise Wrong(f"the status shows no leader:\n{status}")
+            killed = int(leader[1])
+            os.kill(int(nodes[killed][1]), signal.SIGKILL)
+            # On a loaded machine, an election may have made node 1 the leader.
+            if killed == 1:
+                shop[-1] = f"corering://127.0.0.1:{nodes[0][0]}"
+            compare(code.replace("prints: shipped 1", "prints: shipped 2"), run(shop, work))
+        finally:
+            demo.terminate()
+            demo.communicate(timeout=PATIENCE_SECONDS)
+
+
+def run_tutorial_on_cluster() -> int:
+    """Returns 1 if the tutorial's steps on a cluster fail, else 0."""
+    code = next(code for language, _, code in blocks((ROOT / "docs/tutorial.md").read_text()) if language == "python")
+    with tempfile.TemporaryDirectory(prefix="corering-readme-") as work:
+        try:
+            run_on_demo(code, Path(work))
+        except (Wrong, subprocess.TimeoutExpired, OSError) as wrong:
+            print(f"tutorial.md: cluster: {wrong}", file=sys.stderr)
+            return 1
+    print("tutorial.md: cluster: ok")
+    return 0
+
+
 def main() -> int:
     readme = Path(sys.argv[1]).resolve() if len(sys.argv) > 1 else ROOT / "README.md"
     text = readme.read_text()
@@ -249,6 +295,7 @@ def main() -> int:
         print(f"{readme.name}: {target} does not exist", file=sys.stderr)
     if len(sys.argv) == 1:
         failures += sum(run_examples(ROOT / page) for page in EXAMPLES)
+        failures += run_tutorial_on_cluster()
     return 1 if failures else 0
 
 
