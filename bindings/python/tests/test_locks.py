@@ -308,6 +308,45 @@ def test_a_killed_pooled_session_fails_one_acquire_at_most(db: corering.Database
         assert lock.session.id != killed
 
 
+@pytest.mark.parametrize("holds_another", [False, True])
+def test_the_expiry_of_a_pooled_session_fails_an_acquire_only_if_it_cost_a_lock(db, holds_another):
+    lock, other = db.lock("l", timeout=30), db.lock("other")
+    assert not holds_another or other.acquire()
+    with lock:
+        expired = lock.session
+    # The state after a pause of the process, before the keep-alive thread has noticed it.
+    with db._home.keep_alive_thread.lock:
+        db.kill_session(expired.id)
+        expired._keep_alive._lease.renewed_at -= 60
+        with pytest.raises(corering.NoSessionError) if holds_another else contextlib.nullcontext():
+            assert lock.acquire() and lock.session is not expired
+
+
+def test_dropping_a_lock_that_is_being_renewed_is_logged(db, caplog):
+    with db.lock("released", ttl=60):
+        pass
+    with db.session() as session:
+        ended = session.lock("ended", ttl=60)
+        assert ended.acquire()
+    del ended
+    assert db.lock("lease", lease=60).acquire() and db.lock("plain").acquire() and db.lock("dropped", ttl=60).acquire()
+    assert [record.args for record in caplog.records if "was dropped" in record.msg] == [(b"dropped",)]
+
+
+def test_a_leader_resigns_after_its_block_and_is_warned_of_a_campaign_that_is_left(db):
+    with db.session() as a, db.session() as b:
+        first, second = recipes.Election(db, a, "e"), recipes.Election(db, b, "e")
+        with pytest.raises(KeyError), first.leading(b"a"):
+            raise KeyError
+        assert first.leader() is None
+        outer = second.campaign(b"b", timeout=0)
+        with pytest.warns(RuntimeWarning, match="another campaign"):
+            second.resign(second.campaign(b"b, moved"))
+        second.resign(outer)
+        with first.leading(b"a", timeout=0):
+            assert second.leader() == b"a"
+
+
 def test_a_lost_shared_lock_cannot_be_upgraded(db: corering.Database) -> None:
     with db.session() as a, db.session() as b:
         lock = a.lock("l", mode="shared", lease=0.02)

@@ -42,13 +42,16 @@ class _Lease:
         #: The error of a denied renewal, until one succeeds.
         self.denied: Optional[Error] = None
 
+    def has_expired(self) -> bool:
+        return time.monotonic() > self.renewed_at + self.ttl
+
     def is_ended_by(self, status: int) -> bool:
         """Records the status of a renewal. A denied one is repeated for the ttl, because the permission may return."""
         if status >= 0:
             self.denied = None
         elif status == lib.CORERING_ERROR_DENIED:
             self.denied = last_error(status)
-            return time.monotonic() > self.renewed_at + self.ttl
+            return self.has_expired()
         return status < 0 and not lib.corering_status_is_retryable(status)
 
 
@@ -162,35 +165,39 @@ class KeepAlive:
         self.lost: Optional[Error] = None
         #: A hold without references can never be released, so it is no longer renewed.
         self._held: weakref.WeakKeyDictionary[Hold, _Lease] = weakref.WeakKeyDictionary()
-        self._is_active = False
+        self.is_active = False
         #: A release was denied. That lock ends only with the session, so a denied renewal is then final.
         self.has_stranded_lock = False
 
     def start(self) -> None:
-        self._is_active = True
+        self.is_active = True
         self._thread.add(self, self._lease.due)
 
     def stop(self, ends_session: bool = False) -> None:
-        self._is_active = False
+        self.is_active = False
         self._thread.remove(self, ends_session)
+
+    def has_expired(self) -> bool:
+        """Whether the session's time to live has passed since its last renewal."""
+        return self._lease.has_expired()
 
     def overdue(self, hold: Optional[Hold] = None) -> Optional[Error]:
         """An error while renewals of the session, or of `hold`, are denied, or none has succeeded for its time to live.
         Also once the lease has ended of a hold that is not renewed automatically.
         """
         lease = self._lease if hold is None else self._held.get(hold)
-        if hold and not (lease and self._is_active) and not hold.session._is_detached and hold.tenure.has_expired():
+        if hold and not (lease and self.is_active) and not hold.session._is_detached and hold.tenure.has_expired():
             return error(lib.CORERING_ERROR_LEASE_EXPIRED, f"the lease of {hold.tenure.lease:g} s has ended")
-        if lease and self._is_active and (denied := lease.denied):
+        if lease and self.is_active and (denied := lease.denied):
             return denied
-        if lease and self._is_active and (self._thread.is_busy or lease.has_failed) and time.monotonic() > lease.renewed_at + lease.ttl:
+        if lease and self.is_active and (self._thread.is_busy or lease.has_failed) and lease.has_expired():
             return error(lib.CORERING_ERROR_DISCONNECTED, f"no renewal was answered for {lease.ttl:g} s, so others may hold the lock")
         return None
 
     def hold(self, hold: Hold, ttl: float) -> None:
         with self._thread.lock:
             self._held[hold] = lease = _Lease(ttl)
-            if self._is_active:
+            if self.is_active:
                 self._thread.wake(lease.due)
 
     def untrack(self, hold: Hold) -> None:
@@ -203,7 +210,7 @@ class KeepAlive:
         return [_Renewal(self._lease, False, self._renew_session), *locks]
 
     def _renew_session(self) -> bool:
-        if not self._is_active:
+        if not self.is_active:
             return True
         gives_up = self.has_stranded_lock and self._lease.denied is not None
         status: int = lib.CORERING_ERROR_DENIED if gives_up else lib.corering_session_keep_alive(self._thread.db, self.key)
@@ -213,13 +220,13 @@ class KeepAlive:
 
     def note_end(self, status: int) -> None:
         """Records the loss of the session, unless it was closed meanwhile."""
-        if self._is_active:
+        if self.is_active:
             self.lost = error(status, "the session could not be kept alive")
         self.stop()
 
     def _renew(self, hold: Hold, lease: _Lease) -> bool:
         token = hold.token
-        if not self._is_active or hold not in self._held:
+        if not self.is_active or hold not in self._held:
             return True
         status: int = lib.corering_lock_renew(self._thread.db, self.key, hold.name, len(hold.name), token, ffi.NULL)
         if status >= 0:

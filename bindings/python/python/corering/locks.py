@@ -36,6 +36,7 @@ from .looking import SessionInfo as SessionInfo
 from .looking import lock_info as lock_info
 from .looking import lock_list as lock_list
 from .looking import session_list as session_list
+from .messages import logger
 from .settings import BytesLike, DurabilityLike, Span, as_bytes, as_durability, milliseconds, seconds_of, wait_ms
 from .warning import warn
 
@@ -170,13 +171,18 @@ class Session:
                 self._undelivered_losses.append(loss or Loss(bytes(ffi.buffer(raw.name, raw.name_len)), int(raw.token)))
             raise
 
-    def _note_hold(self, hold: Hold) -> None:
+    def _note_hold(self, hold: Hold, is_renewed: bool) -> None:
         name = hold.name
         # A program may drop a lock with a lease, and never release it.
-        reference = weakref.ref(hold, lambda _: self._forget_hold(name))
+        reference = weakref.ref(hold, lambda _: self._note_drop(name, is_renewed))
         with self._home.keep_alive_thread.lock:
             self._forget_hold(name, hold)
             self._holds.setdefault(name, []).append(reference)
+
+    def _note_drop(self, name: bytes, was_renewed: bool) -> None:
+        self._forget_hold(name)
+        if was_renewed and self._keep_alive.is_active and not self.is_inherited:
+            logger.warning("the lock %r expires after its ttl, because its object was dropped; keep the object until the release", name)
 
     def _forget_hold(self, name: bytes, hold: Optional[Hold] = None) -> None:
         with self._home.keep_alive_thread.lock:
@@ -459,7 +465,7 @@ class Lock:
             if len(self._acquirers) < 2:
                 self._acquirers.add(hold.thread)
             hold.was_shared |= self._options.mode == lib.CORERING_LOCK_SHARED
-        session._note_hold(hold)
+        session._note_hold(hold, is_renewed=bool(self.ttl))
         if self.ttl:
             session._keep_alive.hold(hold, self.ttl)
 
@@ -537,6 +543,7 @@ class Lock:
             parties.begin(session, self.name, is_semaphore)
         grant = ffi.new("corering_grant *")
         before = sum(hold.count for hold in self._holds if hold.session is session)
+        began = time.monotonic()
         try:
             session._request_grant(self.name, self._options_with_wait(wait_ms), grant)
             # Each acquire of a pool's semaphore is a hold of its own.
@@ -548,7 +555,10 @@ class Lock:
                 with self._mutex:
                     self._open_blocks += [hold for hold in self._holds if hold.session is session]
         except BaseException as cause:
+            may_repeat = False
             if parties and isinstance(cause, NoSessionError):
+                # An expiry that has cost no lock is of no concern to the caller, unlike a kill.
+                may_repeat = session.uses == 1 and session._keep_alive.has_expired()
                 # The pool then replaces the session.
                 session._keep_alive.note_end(lib.CORERING_ERROR_NO_SESSION)
             # A signal handler may have raised after the grant. A lock that the caller never got
@@ -559,7 +569,11 @@ class Lock:
                 for hold in [hold for hold in self._holds if hold.session is session and hold.count > before]:
                     self._decrement_hold(hold)
             self._end_use(session)
-            raise
+            if not may_repeat:
+                raise
+            if wait_ms not in (0, lib.CORERING_WAIT_FOREVER):
+                wait_ms = max(1, wait_ms - round(1000 * (time.monotonic() - began)))
+            self._take(wait_ms, is_block)
 
     @cleans_up
     def release(self) -> bool:

@@ -23,6 +23,7 @@ from .locks import Lock, Session, lock_name
 from .settings import BytesLike, as_bytes
 from .snapshot import Snapshot
 from .transactions import Transaction
+from .warning import warn
 from .watching import Event
 
 #: A snapshot of several groups has a version below this.
@@ -137,10 +138,14 @@ class Election:
         self._name = lock_name(name)
         self._key = self._name + b"/leader"
         self._published_token = 0
+        #: The locks that `campaign` has returned with that token.
+        self._campaigns: list[Lock] = []
 
     def campaign(self, who: bytes, timeout: Optional[float] = None) -> Lock:
-        """Waits to become the leader, and publishes `who` as its identity. Release the lock to
-        resign, and guard every leader-only write with it.
+        """Waits to become the leader, and publishes `who` as its identity. Guard every leader-only
+        write with the returned lock, which is already held; for a `with` block, use `leading`.
+
+        The lock is reentrant, so each campaign of a session needs its own `resign`.
         """
         lock = self._session.lock(self._name)
         lock.take(lock.wait_ms(True, timeout))
@@ -155,6 +160,7 @@ class Election:
             with contextlib.suppress(Error):
                 lock.release()
             raise
+        self._campaigns = [*(other for other in self._campaigns if other.held and other.token == lock.token), lock]
         self._published_token = lock.token
         return lock
 
@@ -162,6 +168,18 @@ class Election:
         """Gives up the leadership. There is no leader until the next candidate takes over."""
         self._db.delete(self._key, guard=lock)
         lock.release()
+        self._campaigns = [other for other in self._campaigns if other.held]
+        if self._campaigns:
+            warn("the session has won another campaign of this election, so nobody is elected until it resigns from that too")
+
+    @contextlib.contextmanager
+    def leading(self, who: bytes, timeout: Optional[float] = None) -> Iterator[Lock]:
+        """Campaigns, and resigns at the end of the `with` block."""
+        lock = self.campaign(who, timeout)
+        try:
+            yield lock
+        finally:
+            self.resign(lock)
 
     def leader(self) -> Optional[bytes]:
         """The current leader, or None. One that released its lock without `resign` is shown until
