@@ -77,16 +77,16 @@ def pairs(entries: Any) -> _Pairs:
 
 
 def as_path(path: Union[str, os.PathLike[str]], refused_schemes: Sequence[bytes] = ()) -> bytes:
-    """Encodes a path for the library. Warns of a URL, unless the library refuses its scheme."""
+    """Encodes a path for the library. Warns of `host:port` and of a URL, unless the library refuses its scheme."""
     directory = os.fsencode(path)
     if b"\0" in directory:
         raise ValueError(f"the path {path!r} has a zero byte")
+    advice = "but is used as a local path; begin it with ./ if that is intended. For a server, use corering.connect('corering://host:port')"
     if (url := re.match(rb"([A-Za-z][A-Za-z0-9+.-]*)://", directory)) and url[1] not in refused_schemes:
         # Without the rest of the URL, which may hold a password.
-        warn(
-            f"the path {url[0].decode()}... looks like a URL, but is used as a local path; begin it with ./ if that is "
-            "intended. For a server, use corering.connect('corering://host:port')"
-        )
+        warn(f"the path {url[0].decode()}... looks like a URL, {advice}")
+    elif re.fullmatch(rb"([A-Za-z0-9.-]+|\[[0-9A-Fa-f:]+\]):[0-9]{4,5}", directory):
+        warn(f"the path {directory.decode()} looks like a server's address, {advice}")
     return directory
 
 
