@@ -11,7 +11,6 @@
 
 #![allow(unsafe_code)]
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::future::poll_fn;
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
@@ -44,19 +43,15 @@ pub fn find_leaked_eventfd(waker: &Waker) -> Option<OwnedFd> {
     // A read that the executor left pending in the kernel consumes the first increments.
     wake(waker, 2);
     let wakes = random_wake_counts()?;
-    let mut samples = vec![counters()?];
+    let mut candidates = counters()?;
     for count in wakes {
         wake(waker, count);
-        samples.push(counters()?);
+        candidates.retain_mut(|(fd, expected)| {
+            *expected = expected.wrapping_add(count);
+            counter(*fd) == Some(*expected)
+        });
     }
-    let grew = |fd: &RawFd| {
-        samples.windows(2).zip(wakes).all(|(pair, count)| match (pair[0].get(fd), pair[1].get(fd)) {
-            (Some(before), Some(after)) => after.checked_sub(*before) == Some(count),
-            _ => false,
-        })
-    };
-    let mut found = samples[0].keys().copied().filter(grew);
-    let (Some(fd), None) = (found.next(), found.next()) else { return None };
+    let [(fd, _)] = candidates[..] else { return None };
     // SAFETY: the descriptor is open and its owner is leaked (see the module header), so this is
     // its only live owner.
     Some(unsafe { OwnedFd::from_raw_fd(fd) })
@@ -69,18 +64,18 @@ fn wake(waker: &Waker, count: u64) {
 }
 
 /// The counters of the process's eventfds.
-fn counters() -> Option<BTreeMap<RawFd, u64>> {
-    let mut counters = BTreeMap::new();
+fn counters() -> Option<Vec<(RawFd, u64)>> {
+    let mut counters = Vec::new();
     for entry in fs::read_dir("/proc/self/fdinfo").ok()? {
-        let entry = entry.ok()?;
-        // Other threads may open and close descriptors concurrently.
-        let Ok(info) = fs::read_to_string(entry.path()) else { continue };
-        let count = info.lines().find_map(|line| line.strip_prefix("eventfd-count:"));
-        if let Some(count) = count.and_then(|text| u64::from_str_radix(text.trim(), 16).ok())
-            && let Some(fd) = entry.file_name().to_str().and_then(|name| name.parse().ok())
-        {
-            counters.insert(fd, count);
-        }
+        let fd = entry.ok()?.file_name().to_str().and_then(|name| name.parse().ok());
+        counters.extend(fd.and_then(|fd| Some((fd, counter(fd)?))));
     }
     Some(counters)
+}
+
+/// `None` if the descriptor is no eventfd, or another thread has closed it.
+fn counter(fd: RawFd) -> Option<u64> {
+    let info = fs::read_to_string(format!("/proc/self/fdinfo/{fd}")).ok()?;
+    let count = info.lines().find_map(|line| line.strip_prefix("eventfd-count:"))?;
+    u64::from_str_radix(count.trim(), 16).ok()
 }

@@ -247,7 +247,8 @@ pub fn allowed_processors() -> io::Result<Vec<usize>> {
     // SAFETY: the mask's true size is given; the kernel writes no more than that.
     let done = unsafe { libc::sched_getaffinity(0, size_of::<Mask>(), mask.as_mut_ptr().cast()) };
     check(i64::from(done))?;
-    Ok((0..MASK_WORDS * 64).filter(|cpu| mask[cpu / 64] >> (cpu % 64) & 1 == 1).collect())
+    let words = mask.iter().rposition(|word| *word != 0).map_or(0, |last| last + 1);
+    Ok((0..words * 64).filter(|cpu| mask[cpu / 64] >> (cpu % 64) & 1 == 1).collect())
 }
 
 /// Sets the CPU affinity of the calling thread.
