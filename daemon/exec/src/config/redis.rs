@@ -319,7 +319,8 @@ pub fn hint(name: &str) -> Option<&'static str> {
         "databases" => "leave it out: there are always 16",
         "include" | "loadmodule" | "rename-command" => "leave it out: it is not supported",
         name => {
-            let is_same = |other: &str| other.replace('_', "-") == name;
+            // Every start asks for every name.
+            let is_same = |other: &str| other.len() == name.len() && other.replace('_', "-") == name;
             let is_redis_setting = REDIS_SETTINGS.iter().any(|setting| is_same(setting.name))
                 || REDIS_ALIASES.iter().any(|(other, _)| is_same(other));
             return is_redis_setting.then_some("leave it out: this Redis setting has no effect here");

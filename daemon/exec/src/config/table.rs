@@ -52,7 +52,7 @@ impl Setting {
 pub fn find(name: &str) -> Option<&'static Setting> {
     let same = |a: u8, b: u8| a.eq_ignore_ascii_case(&b) || (a == b'_' && b == b'-');
     let matches = |known: &str| known.len() == name.len() && name.bytes().zip(known.bytes()).all(|(a, b)| same(a, b));
-    SETTINGS.iter().find(|setting| setting.names().any(matches))
+    SETTINGS.iter().find(|setting| matches(setting.name) || setting.former_name.is_some_and(matches))
 }
 
 /// Clears the values of a list setting. Does nothing for other settings.
