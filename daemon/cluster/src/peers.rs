@@ -7,7 +7,7 @@
 //! protection, and proofs of membership (`removals.rs`). Nodes of older releases send no greeting
 //! and ignore ours.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -105,6 +105,9 @@ pub struct PeerState {
     pub(crate) checked_at: Option<std::time::Instant>,
 }
 
+/// A member's metadata, and its parsed form.
+type Description = (Arc<[u8]>, NodeInfo);
+
 pub struct PeerDirectory {
     pub tls: NodeTls,
     pub access: Arc<LiveAccess>,
@@ -122,6 +125,8 @@ pub struct PeerDirectory {
     /// This node's description, if it differs from the member list's.
     own_info: Mutex<Option<NodeInfo>>,
     peers: Mutex<HashMap<Fingerprint, PeerState>>,
+    /// A health check needs them dozens of times.
+    descriptions: Mutex<BTreeMap<NodeId, Description>>,
     /// Frame senders that the member list lacked. They get node ids from `u16::MAX` downward.
     aliases: Mutex<Vec<Fingerprint>>,
     pub(super) takeovers: Takeovers,
@@ -147,6 +152,7 @@ impl PeerDirectory {
             resolver: Resolver::default(),
             own_info: Mutex::default(),
             peers: Mutex::default(),
+            descriptions: Mutex::default(),
             aliases: Mutex::default(),
             takeovers,
         })
@@ -161,8 +167,20 @@ impl PeerDirectory {
         self.group.get().map(|group| group.connected_members()).unwrap_or_default()
     }
 
+    fn describe(&self, member: &Member) -> Option<NodeInfo> {
+        let mut descriptions = self.descriptions.lock();
+        if let Some((metadata, info)) = descriptions.get(&member.node)
+            && *metadata == member.metadata
+        {
+            return Some(info.clone());
+        }
+        let info = NodeInfo::from_member(member)?;
+        descriptions.insert(member.node, (Arc::clone(&member.metadata), info.clone()));
+        Some(info)
+    }
+
     fn find_listed(&self, key: &Fingerprint) -> Option<(NodeId, NodeInfo)> {
-        let described = |member: &Member| Some((member.node, NodeInfo::from_member(member)?));
+        let described = |member: &Member| Some((member.node, self.describe(member)?));
         self.connected_members().iter().filter_map(described).find(|(_, info)| info.key == *key)
     }
 
@@ -175,11 +193,8 @@ impl PeerDirectory {
     /// the member list, they include the members at the time of its join, without a node id.
     pub fn others(&self) -> Vec<(Option<NodeId>, NodeInfo)> {
         let own_key = self.tls.fingerprint;
-        let mut all: Vec<_> = self
-            .members()
-            .iter()
-            .filter_map(|member| Some((Some(member.node), NodeInfo::from_member(member)?)))
-            .collect();
+        let mut all: Vec<_> =
+            self.members().iter().filter_map(|member| Some((Some(member.node), self.describe(member)?))).collect();
         let identity = self.identity.lock().clone();
         if all.iter().all(|(_, info)| info.key != own_key) {
             all.extend(identity.peers.into_iter().map(|info| (None, info)));
@@ -292,7 +307,7 @@ impl PeerDirectory {
 
     pub(super) fn find(&self, node: NodeId) -> Option<NodeInfo> {
         if let Some(listed) =
-            self.connected_members().iter().find(|member| member.node == node).and_then(NodeInfo::from_member)
+            self.connected_members().iter().find(|member| member.node == node).and_then(|member| self.describe(member))
         {
             return Some(self.with_current_address(listed));
         }
