@@ -21,6 +21,8 @@ pub enum Unready {
     Damaged,
     /// Its disk completes no write, although it may lack no entry.
     FaultyDisk,
+    /// It stores entries, but its replies take too long to keep a leader in office.
+    Distant,
 }
 
 /// Times are by the monotonic clock, in nanoseconds.

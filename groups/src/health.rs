@@ -39,6 +39,7 @@ impl LocalReplica {
         let mut unready = self.acknowledgements.lock().unready(status, self.host.clock().monotonic_ns());
         unready.extend(self.monitor.damaged(status).into_iter().map(|id| (id, Unready::Damaged)));
         unready.extend(self.raft.faulty_disks().into_iter().map(|id| (id, Unready::FaultyDisk)));
+        unready.extend(self.raft.distant_replicas().into_iter().map(|id| (id, Unready::Distant)));
         unready
     }
 

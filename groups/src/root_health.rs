@@ -1,6 +1,6 @@
 //! How many failures the root group can survive now, and why not more.
 //!
-//! Guards: a voter counts only if it stores entries, is intact, reaches the others and is not shutting down.
+//! Guards: a voter counts only if it stores entries, is intact, reaches the others in time and is not shutting down.
 
 use std::collections::BTreeSet;
 
@@ -31,6 +31,8 @@ pub struct RootHealth {
     pub incoming: Vec<ReplicaId>,
     /// The voters that store entries too slowly, although their disks work.
     pub slow: Vec<NodeId>,
+    /// The voters whose round trips are too long for `failover`.
+    pub distant: Vec<NodeId>,
     pub damaged: Vec<Member>,
     /// Between voters that respond. Each has this node first, or else its lower one.
     pub broken_links: Vec<Link>,
@@ -66,7 +68,8 @@ impl RootHealth {
         let mut health = RootHealth { unready, incoming, ..RootHealth::default() };
         status.members.iter().for_each(|member| health.judge(member, findings));
         let damaged = health.damaged.iter().filter(|member| member.is_voter).map(|member| member.node);
-        let discounted = health.slow.iter().chain(&findings.faulty_disks).chain(&findings.shutting_down);
+        let discounted =
+            [&health.slow, &health.distant, &findings.faulty_disks, &findings.shutting_down].into_iter().flatten();
         health.discounted = Vec::from_iter(BTreeSet::from_iter(discounted.copied().chain(damaged)));
         health.discount_links(status, links);
 
@@ -91,6 +94,8 @@ impl RootHealth {
             self.silent.push(member.id);
         } else if is(Unready::Behind) && member.is_voter && !findings.faulty_disks.contains(&member.node) {
             self.slow.push(member.node);
+        } else if is(Unready::Distant) && member.is_voter {
+            self.distant.push(member.node);
         }
         self.damaged.extend(is(Unready::Damaged).then(|| member.clone()));
     }

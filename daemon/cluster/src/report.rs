@@ -138,6 +138,12 @@ fn describe_nodes(status: &RaftStatus, health: &RootHealth) -> Vec<NodeReport> {
 fn warnings(node: &Node, health: &RootHealth, findings: &Findings) -> Vec<String> {
     let slow = |number| format!("node {number} is more than {UNRESPONSIVE_AFTER:?} behind in storing its log");
     let mut all = Vec::from_iter(health.slow.iter().map(slow));
+    for number in &health.distant {
+        all.push(format!(
+            "the round trip to node {number} takes about half of `failover` or more, so a quorum cannot rely on it: \
+             check its link, or raise `failover`"
+        ));
+    }
     for Member { node, .. } in &health.damaged {
         all.push(format!("node {node} has a damaged table, and only a healthy leader can rebuild it; see its log"));
     }
@@ -182,12 +188,13 @@ fn describe_full(node: u64) -> String {
 /// Says so if this leader commits nothing, although a quorum may answer its heartbeats.
 fn describe_stopped_writes(status: &RaftStatus, unready: &[(ReplicaId, Unready)]) -> Option<String> {
     let voters = || status.members.iter().filter(|member| member.is_voter);
-    let is_storing = |voter: &&Member| unready.iter().all(|(id, why)| *id != voter.id || *why == Unready::Damaged);
+    let is_at_most = |voter: &Member, harmless: &[Unready]| {
+        unready.iter().all(|(id, why)| *id != voter.id || harmless.contains(why))
+    };
+    let is_storing = |voter: &&Member| is_at_most(voter, &[Unready::Damaged, Unready::Distant]);
     let (storing, all) = (voters().filter(is_storing).count(), voters().count());
     // Its reads may hang, or it may refuse only new files.
-    let may_store = |voter: &&Member| {
-        unready.iter().all(|(id, why)| *id != voter.id || matches!(why, Unready::Damaged | Unready::FaultyDisk))
-    };
+    let may_store = |voter: &&Member| is_at_most(voter, &[Unready::Damaged, Unready::Distant, Unready::FaultyDisk]);
     let unless =
         if 2 * voters().filter(may_store).count() > all { ", unless a faulty disk still takes them" } else { "" };
     (status.leader == Some(status.id) && 2 * storing <= all).then(|| {
@@ -263,6 +270,7 @@ mod tests {
             (None, none(), "votes", true, "1 of 3 voters can fail without loss of quorum"),
             (Some(Unready::Silent), none(), "votes", false, NO_SPARE),
             (Some(Unready::Behind), none(), "votes", true, NOT_READY),
+            (Some(Unready::Distant), none(), "votes", true, NOT_READY),
             (Some(Unready::Damaged), none(), "votes", true, "not all voters are intact; 0 of them can fail"),
             (None, Findings { faulty_disks: third(), ..none() }, "votes", true, NOT_READY),
             (None, Findings { shutting_down: third(), ..none() }, "votes", true, NOT_READY),

@@ -130,6 +130,34 @@ fn spare_voters(cluster: &Cluster) -> Option<Vec<usize>> {
     Some([of_root].into_iter().chain(leader.health(&leader.view(), &[]).iter().map(|it| it.spare_voters)).collect())
 }
 
+/// Such a voter stores every entry and is never silent, but no leader can last with it alone.
+#[test]
+fn a_voter_counts_only_if_its_round_trip_keeps_a_leader_in_office() {
+    for (one_way, spare) in [(FAILOVER / 6, 1), (FAILOVER / 3, 0)] {
+        for_each_seed(0..2, |seed| {
+            let scenario = |cluster: &Rc<Cluster>| {
+                cluster.split_into(1);
+                cluster.settle();
+                let leaders = Vec::from_iter(cluster.leaders().into_iter().map(|(node, _)| node));
+                let far = cluster.node_ids().find(|node| !leaders.contains(node)).unwrap();
+                let set_delay = |delay: Duration| {
+                    let delay_ns = delay.as_nanos() as u64;
+                    for near in cluster.node_ids().filter(|node| *node != far) {
+                        cluster.world.set_link(far, near, |link| link.delay_ns = (delay_ns, delay_ns));
+                        cluster.world.set_link(near, far, |link| link.delay_ns = (delay_ns, delay_ns));
+                    }
+                };
+                set_delay(one_way);
+                cluster.run_for(20 * FAILOVER);
+                assert_eq!(spare_voters(cluster), Some(vec![spare; 2]), "{one_way:?}\n{}", cluster.describe());
+                set_delay(MS);
+                cluster.wait_until("the voter counts", || spare_voters(cluster) == Some(vec![1; 2]));
+            };
+            with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario);
+        });
+    }
+}
+
 fn run(seed: u64, trouble: Trouble) {
     let scenario = |cluster: &Rc<Cluster>| {
         cluster.split_into(GROUPS);

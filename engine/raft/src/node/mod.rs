@@ -685,6 +685,10 @@ impl RaftGroup for RaftNode {
         self.shared.faulty_disks(&self.shared.state.lock())
     }
 
+    fn distant_replicas(&self) -> Vec<ReplicaId> {
+        self.shared.state.lock().raft.distant_followers()
+    }
+
     fn change_members(&self, seen: &RaftStatus, members: Members) -> std::result::Result<LogId, RaftError> {
         self.shared.update(|state, now| {
             if state.raft.config().members != seen.members {

@@ -16,6 +16,8 @@ pub(super) struct Follower {
     /// The latest heartbeat round that it acknowledged, and when its last reply arrived.
     pub acked_round: u64,
     pub heard_at: u64,
+    /// Since when all its replies have come too late for CheckQuorum.
+    pub late_since: Option<u64>,
     /// Its replies support a lease until this time.
     pub lease_until: u64,
     /// The heartbeat interval that its election timeout needs.
@@ -138,6 +140,15 @@ impl Consensus {
         if now >= leader_state.next_heartbeat_at {
             self.broadcast_heartbeat(now);
         }
+    }
+
+    /// The followers with which alone this leader would lose its quorum, although they reply. A
+    /// pause does not count, because its late replies arrive together.
+    pub fn distant_followers(&self) -> Vec<ReplicaId> {
+        let is_distant =
+            |peer: &Follower| peer.late_since.is_some_and(|since| since + self.timeouts.election_max <= peer.heard_at);
+        let followers = self.leader_state.iter().flat_map(|leader_state| &leader_state.followers);
+        followers.filter(|(_, peer)| is_distant(peer)).map(|(id, _)| *id).collect()
     }
 
     pub(super) fn require_leader(&self, term: Term) -> Result<&LeaderState, RaftError> {
