@@ -194,9 +194,10 @@ def test_a_path_that_looks_like_a_url_warns(tmp_path: Path, monkeypatch: pytest.
         (tmp_path / "s3:").mkdir()
         with pytest.warns(RuntimeWarning, match="s3://"):
             db.backup("s3://bucket")
-    for address in ("localhost:6380", "10.0.0.7:11211", "[::1]:6380"):
-        with pytest.warns(RuntimeWarning, match="looks like a server's address"):
+    for address in ("localhost:6380", "10.0.0.7:11211", "[::1]:6380", "db1:6380,db2:6380", "ann:secret@db1:6380"):
+        with pytest.warns(RuntimeWarning, match="looks like a server's address") as caught:
             corering.open(address, **SMALL).close()
+        assert "secret" not in str(caught[0].message)
     for path in ("./localhost:6380", "backup-12:30"):
         corering.open(path, **SMALL).close()
 

@@ -85,8 +85,8 @@ def as_path(path: Union[str, os.PathLike[str]], refused_schemes: Sequence[bytes]
     if (url := re.match(rb"([A-Za-z][A-Za-z0-9+.-]*)://", directory)) and url[1] not in refused_schemes:
         # Without the rest of the URL, which may hold a password.
         warn(f"the path {url[0].decode()}... looks like a URL, {advice}")
-    elif re.fullmatch(rb"([A-Za-z0-9.-]+|\[[0-9A-Fa-f:]+\]):[0-9]{4,5}", directory):
-        warn(f"the path {directory.decode()} looks like a server's address, {advice}")
+    elif address := re.fullmatch(rb"(?:[^/]*[@,])?((?:[A-Za-z0-9.-]+|\[[0-9A-Fa-f:]+\]):[0-9]{4,5})", directory):
+        warn(f"the path ...{address[1].decode()} looks like a server's address, {advice}")
     return directory
 
 
