@@ -140,7 +140,7 @@ fn warnings(node: &Node, health: &RootHealth, findings: &Findings) -> Vec<String
     let mut all = Vec::from_iter(health.slow.iter().map(slow));
     for number in &health.distant {
         all.push(format!(
-            "the round trip to node {number} takes about half of `failover` or more, so a quorum cannot rely on it: \
+            "the round trip to node {number} takes over a third of `failover`, so a quorum cannot rely on it: \
              check its link, or raise `failover`"
         ));
     }

@@ -15,6 +15,7 @@ mod cluster_backlog;
 mod cluster_catalog;
 mod cluster_consensus;
 mod cluster_disks;
+mod cluster_distance;
 mod cluster_exactly_once;
 mod cluster_failover;
 mod cluster_forwarding;

@@ -326,7 +326,7 @@ pub trait RaftGroup: Send + Sync {
         Vec::new()
     }
 
-    /// Leader only: the replicas whose round trips keep exceeding what CheckQuorum allows.
+    /// Leader only: the replicas whose round trips keep exceeding a third of the failover time.
     fn distant_replicas(&self) -> Vec<ReplicaId> {
         Vec::new()
     }

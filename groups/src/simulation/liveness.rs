@@ -133,7 +133,7 @@ fn spare_voters(cluster: &Cluster) -> Option<Vec<usize>> {
 /// Such a voter stores every entry and is never silent, but no leader can last with it alone.
 #[test]
 fn a_voter_counts_only_if_its_round_trip_keeps_a_leader_in_office() {
-    for (one_way, spare) in [(FAILOVER / 6, 1), (FAILOVER / 3, 0)] {
+    for (one_way, spare) in [(FAILOVER / 7, 1), (FAILOVER / 5, 0), (FAILOVER / 3, 0)] {
         for_each_seed(0..2, |seed| {
             let scenario = |cluster: &Rc<Cluster>| {
                 cluster.split_into(1);

@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::algorithm::FollowerLog;
+use super::timeouts::MS;
 use super::{Consensus, Payload, UPGRADE_IN_PROGRESS};
 use crate::{LogId, LogIndex, Members, RaftError, ReplicaId, Term};
 
 /// The maximum size of the uncommitted entries.
 const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
+/// How long a follower's replies must keep coming late.
+const DISTANT_AFTER: u64 = 1_000 * MS;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(super) struct Follower {
@@ -16,7 +19,7 @@ pub(super) struct Follower {
     /// The latest heartbeat round that it acknowledged, and when its last reply arrived.
     pub acked_round: u64,
     pub heard_at: u64,
-    /// Since when all its replies have come too late for CheckQuorum.
+    /// Since when all its replies have taken too long to keep a leader in office.
     pub late_since: Option<u64>,
     /// Its replies support a lease until this time.
     pub lease_until: u64,
@@ -142,11 +145,10 @@ impl Consensus {
         }
     }
 
-    /// The followers with which alone this leader would lose its quorum, although they reply. A
+    /// The followers with which alone this leader would keep losing its quorum, although they reply. A
     /// pause does not count, because its late replies arrive together.
     pub fn distant_followers(&self) -> Vec<ReplicaId> {
-        let is_distant =
-            |peer: &Follower| peer.late_since.is_some_and(|since| since + self.timeouts.election_max <= peer.heard_at);
+        let is_distant = |peer: &Follower| peer.late_since.is_some_and(|since| since + DISTANT_AFTER <= peer.heard_at);
         let followers = self.leader_state.iter().flat_map(|leader_state| &leader_state.followers);
         followers.filter(|(_, peer)| is_distant(peer)).map(|(id, _)| *id).collect()
     }

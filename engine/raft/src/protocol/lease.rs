@@ -60,8 +60,7 @@ impl Consensus {
         let since = if planted(Canary::LeaseFromReply) { now } else { sent_at.min(now) };
         peer.lease_until = peer.lease_until.max(since + timeouts.lease);
         peer.acked_round = peer.acked_round.max(sent_at);
-        // The next reply follows one interval later.
-        let is_late = peer.acked_round.saturating_add(timeouts.election_min) < now + timeouts.heartbeat_interval;
+        let is_late = now.saturating_sub(peer.acked_round) > timeouts.round_trip_max();
         peer.late_since = peer.late_since.or(Some(now)).filter(|_| is_late);
         (peer.heard_at, peer.heartbeat_interval) = (now, timeouts.heartbeat_interval);
         leader_state.next_heartbeat_at =

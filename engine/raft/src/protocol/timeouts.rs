@@ -41,6 +41,12 @@ impl Timeouts {
         }
     }
 
+    /// The longest round trip with which a leader lasts. CheckQuorum allows `election_min`, less the
+    /// interval to the next reply; the rest is a margin for jitter.
+    pub(super) fn round_trip_max(self) -> u64 {
+        self.election_max / 3
+    }
+
     /// These timeouts, shortened as needed for a follower that reports this no-vote period.
     pub(super) fn for_follower(self, no_vote: u64) -> Timeouts {
         let from_ns = |failover| Timeouts::from_failover(std::time::Duration::from_nanos(failover));
