@@ -18,6 +18,8 @@ pub struct Findings {
     pub shutting_down: Vec<NodeId>,
     /// They are receiving a snapshot, so their former replicas are gone.
     pub rebuilding: Vec<NodeId>,
+    /// Between followers, with round trips that are too long for `failover`.
+    pub slow_links: Vec<Link>,
 }
 
 #[derive(Default, Debug)]
@@ -72,6 +74,15 @@ impl RootHealth {
             [&health.slow, &health.distant, &findings.faulty_disks, &findings.shutting_down].into_iter().flatten();
         health.discounted = Vec::from_iter(BTreeSet::from_iter(discounted.copied().chain(damaged)));
         health.discount_links(status, links);
+        for &(one, other) in &findings.slow_links {
+            let counts = |node| {
+                let is_its_voter = |it: &Member| it.node == node && it.is_voter && !health.silent.contains(&it.id);
+                status.members.iter().any(is_its_voter) && !health.discounted.contains(&node)
+            };
+            if counts(one) && counts(other) {
+                health.discounted.push(other);
+            }
+        }
 
         let is_superseded = |member: &&Member| {
             member.is_voter && findings.rebuilding.contains(&member.node)

@@ -21,7 +21,7 @@ use super::node::Node;
 use super::node_info::{NodeInfo, is_drained, may_vote, with_info};
 use super::protocol::Refusal;
 use super::tls::Fingerprint;
-use super::{health, leadership_transfer, members};
+use super::{distance, health, leadership_transfer, members};
 
 fn with_drained(member: &Member, is_drained: bool) -> Member {
     with_info(member, |info| NodeInfo { is_drained, drained_run: None, ..info })
@@ -126,6 +126,12 @@ fn check_drain(node: &Node, name: &str) -> Result<CheckedDrain, Refusal> {
         && let Some((one, other)) = link_against_quorum(&working, voters().count(), &node.groups.broken_links())
     {
         let cause = format!("the link of nodes {} and {} is broken", one.min(other), one.max(other));
+        return Err(Refusal::Refused(format!("writes would stop without node {number}: {cause}")));
+    }
+    if target.is_voter
+        && let Some(link) = link_against_quorum(&working, voters().count(), &distance::slow_links(node))
+    {
+        let cause = distance::describe_slow_link(link);
         return Err(Refusal::Refused(format!("writes would stop without node {number}: {cause}")));
     }
     let failing = [node.groups.unconfirmed_links(), node.groups.broken_links()].concat();

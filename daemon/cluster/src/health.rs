@@ -27,7 +27,7 @@ use super::protocol::{self, Refusal, is_unknown_request};
 use super::removals::{Removals, has_valid_proof};
 use super::status::Cluster as _;
 use super::tls::Fingerprint;
-use super::{drain, members};
+use super::{distance, drain, members};
 
 /// The leader's commit index, and each member's replica id, node, vote and place among the other nodes.
 type ListedMembers = (u64, Vec<(u64, u16, bool, Option<usize>)>);
@@ -77,6 +77,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["makes_backups"] = node.makes_backups().into();
     message["unreachable"] =
         nodes_where(node, |peer| peer.unreachable.is_some()).iter().map(|number| number.0).collect();
+    message["slow_peers"] = distance::slow_peers(node).iter().map(|number| number.0).collect();
     // Before the damage, which an open may find meanwhile.
     message["opening"] = node.groups.is_opening().into();
     message["damaged_root"] = node.root.monitor.is_damaged().into();
@@ -235,6 +236,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| {
         peer.damaged_groups = numbers("damaged_groups").into_iter().map(GroupId).collect();
         peer.lagging_voters = numbers("lagging").into_iter().map(NodeId).collect();
+        peer.slow_peers = numbers("slow_peers").into_iter().map(NodeId).collect();
         (peer.is_opening, peer.has_damaged_root) = (message["opening"] == true, message["damaged_root"] == true);
         (peer.is_full, peer.is_shutting_down) = (message["full"] == true, message["shutting_down"] == true);
     });
@@ -365,7 +367,9 @@ fn check_in_parallel(node: &Node, is_chosen: impl Fn(Option<NodeId>) -> bool, di
 }
 
 pub(super) fn exchange(node: &Node, other: &NodeInfo, disk: DiskReport) -> io::Result<()> {
+    let started = Instant::now();
     let (mut stream, key) = (node.peers.reach(other)?, &other.key);
+    distance::record_connect_time(node, key, started.elapsed());
     let mut request = health_message(node, key);
     if disk == DiskReport::Probed {
         request["probe_disk"] = true.into();

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use corering_engine::raft::{LogIndex, Member, RaftGroup as _, RaftStatus, ReplicaId};
 use corering_groups::GroupId;
 
+use super::distance::{IS_DISTANT, distant_nodes};
 use super::members;
 use super::node::Node;
 use super::node_info::is_drained;
@@ -39,7 +40,7 @@ pub(super) fn has_applied_log(node: &Node, status: &RaftStatus, member: &Member)
 /// The best candidate for leadership. A drained node is chosen only if there is no other.
 pub fn best_successor<'a>(node: &Node, status: &'a RaftStatus) -> Option<&'a Member> {
     let lagging = node.root.monitor.lagging(status);
-    let avoided = [Vec::from_iter(node.groups.nodes_to_avoid()), members::distant_nodes(node)].concat();
+    let avoided = [Vec::from_iter(node.groups.nodes_to_avoid()), distant_nodes(node)].concat();
     let fitness = |member: &Member| (!lagging.contains(&member.id), !avoided.contains(&member.node));
     best_of(candidates(node, status), status, fitness)
 }
@@ -115,8 +116,8 @@ fn eligible_successor<'a>(node: &Node, status: &'a RaftStatus, name: &str) -> Re
     if node.groups.nodes_with_faulty_disks().contains(&successor.node) {
         return Err(format!("node {} cannot become the leader: its disk is faulty", successor.node));
     }
-    if members::distant_nodes(node).contains(&successor.node) {
-        return Err(format!("node {} cannot become the leader: it {}", successor.node, members::IS_DISTANT));
+    if distant_nodes(node).contains(&successor.node) {
+        return Err(format!("node {} cannot become the leader: it {IS_DISTANT}", successor.node));
     }
     let avoided = node.groups.nodes_to_avoid();
     if avoided.contains(&successor.node) && !node.groups.own_node().is_some_and(|own| avoided.contains(&own)) {

@@ -14,6 +14,7 @@ pub mod chaos;
 mod chunks;
 pub mod control;
 mod directory_lock;
+mod distance;
 pub mod drain;
 pub mod forwarding;
 pub mod groups;

@@ -9,9 +9,10 @@ use corering_engine::raft::{LogId, LogIndex, Member, Members, RaftError, RaftGro
 use corering_engine::runtime::peers::NodeId;
 use corering_groups::UNRESPONSIVE_AFTER;
 
+use super::distance::{IS_DISTANT, distant_nodes};
 use super::health;
 use super::node::Node;
-use super::node_info::{NodeInfo, may_vote, with_info};
+use super::node_info::{NodeInfo, with_info};
 use super::protocol::Refusal;
 use super::tls::Fingerprint;
 
@@ -29,7 +30,6 @@ const IS_OPENING: &str = "is still opening its tables";
 const IS_DAMAGED: &str = "has a damaged table";
 const IS_FULL: &str = "has a full disk";
 const IS_FAULTY: &str = "has a faulty disk";
-pub const IS_DISTANT: &str = "has a round trip of over a third of `failover`";
 const IS_SHUTTING_DOWN: &str = "is shutting down";
 
 /// The last entry that a replica has acknowledged to the leader.
@@ -155,16 +155,6 @@ pub fn describe_missing(node: &Node, member: &Member) -> &'static str {
     let has_faulty_disk = node.groups.nodes_with_faulty_disks().contains(&member.node);
     let cause = storage_trouble(node, &node.root_group.status(), member).or_else(|| imminent_failure(node, member));
     cause.unwrap_or(if has_faulty_disk { IS_FAULTY } else { IS_BEHIND })
-}
-
-/// The nodes that may vote, but are too far from this leader to keep it in office. None if it needs
-/// them for its quorum already: it may itself be the distant one.
-pub fn distant_nodes(node: &Node) -> Vec<NodeId> {
-    let (status, ids) = (node.root_group.status(), node.root_group.distant_replicas());
-    let distant = status.members.iter().filter(|it| ids.contains(&it.id) && (it.is_voter || may_vote(it)));
-    let voters = status.members.iter().filter(|it| it.is_voter).count();
-    let is_minority = 2 * distant.clone().filter(|it| it.is_voter).count() < voters;
-    distant.filter(|_| is_minority).map(|it| it.node).collect()
 }
 
 /// Why a node that still stores entries will soon store none, as of its last health check, or would fail a

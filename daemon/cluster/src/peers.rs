@@ -94,6 +94,10 @@ pub struct PeerState {
     pub(crate) is_shutting_down: bool,
     /// Why the last health check failed.
     pub unreachable: Option<String>,
+    /// How many of this node's latest checks of it were slow to connect.
+    pub(crate) slow_checks: u32,
+    /// The nodes to which it keeps connecting slowly.
+    pub(crate) slow_peers: Vec<NodeId>,
     /// One of this process's health checks of it has ended.
     pub(crate) was_checked: bool,
     /// Of its catalog, by its own account or another node's. Known only with several groups.

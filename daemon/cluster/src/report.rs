@@ -7,6 +7,7 @@ use corering_engine::raft::{FeatureLevel, LogIndex, Member, RaftGroup as _, Raft
 use corering_engine::runtime::peers::NodeId;
 use corering_groups::{Findings, RootHealth, UNRESPONSIVE_AFTER, Unready};
 
+use crate::distance::{IS_DISTANT, describe_slow_link, slow_links};
 use crate::groups::status::{add_groups, describe_drains};
 use crate::health::{
     damaged_replicas, lagging_voters, nodes_shutting_down, nodes_with_busy_scripts, unequal_peer_settings,
@@ -71,6 +72,7 @@ fn of_root_group(node: &Node, status: &mut RaftStatus, transfers: Vec<TransferRe
         faulty_disks: with(ProblemKind::FaultyDisk),
         shutting_down: nodes_shutting_down(node),
         rebuilding: transfers.iter().map(|transfer| NodeId(transfer.number)).collect(),
+        slow_links: slow_links(node),
     };
     let health = node.groups.root_health(status, &findings);
     let full = node.root.monitor.refuses_writes_for().filter(|_| is_leader);
@@ -138,10 +140,10 @@ fn describe_nodes(status: &RaftStatus, health: &RootHealth) -> Vec<NodeReport> {
 fn warnings(node: &Node, health: &RootHealth, findings: &Findings) -> Vec<String> {
     let slow = |number| format!("node {number} is more than {UNRESPONSIVE_AFTER:?} behind in storing its log");
     let mut all = Vec::from_iter(health.slow.iter().map(slow));
-    for number in &health.distant {
+    let distant = health.distant.iter().map(|number| format!("node {number} {IS_DISTANT}"));
+    for cause in distant.chain(findings.slow_links.iter().copied().map(describe_slow_link)) {
         all.push(format!(
-            "the round trip to node {number} takes over a third of `failover`, so a quorum cannot rely on it: \
-             check its link, or raise `failover`"
+            "{cause}, too long for a quorum: repair the link, raise `failover`, or drain a distant voter"
         ));
     }
     for Member { node, .. } in &health.damaged {
@@ -274,6 +276,7 @@ mod tests {
             (Some(Unready::Damaged), none(), "votes", true, "not all voters are intact; 0 of them can fail"),
             (None, Findings { faulty_disks: third(), ..none() }, "votes", true, NOT_READY),
             (None, Findings { shutting_down: third(), ..none() }, "votes", true, NOT_READY),
+            (None, Findings { slow_links: vec![(NodeId(2), NodeId(3))], ..none() }, "votes", true, NOT_READY),
             (None, Findings { unreachable: third(), ..none() }, "votes", false, NO_SPARE),
             (None, Findings { rebuilding: third(), ..none() }, "follows", false, NO_SPARE),
         ] {

@@ -1,9 +1,9 @@
-//! A voter whose round trip is too long for `failover`.
+//! Links between voters whose round trips are too long for `failover`.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, NODES};
@@ -31,15 +31,16 @@ fn carry(mut from: TcpStream, mut to: TcpStream, delay_ms: Arc<AtomicU64>) {
     });
 }
 
-/// Relays a port of [`RELAY_HOST`] to the same port of 127.0.0.1. Returns the delay towards that.
-fn relay(port: u16) -> Arc<AtomicU64> {
+/// Relays a port of [`RELAY_HOST`] to the same port of 127.0.0.1. Each connection keeps the delay that
+/// was in the returned slot when it began.
+fn relay(port: u16) -> Arc<Mutex<Arc<AtomicU64>>> {
     let listener = TcpListener::bind((RELAY_HOST, port)).unwrap();
-    let delay_ms = Arc::new(AtomicU64::new(0));
+    let delay_ms = Arc::new(Mutex::new(Arc::new(AtomicU64::new(0))));
     let shared = Arc::clone(&delay_ms);
     std::thread::spawn(move || {
         for caller in listener.incoming().flatten() {
             let Ok(node) = TcpStream::connect(("127.0.0.1", port)) else { continue };
-            carry(caller.try_clone().unwrap(), node.try_clone().unwrap(), Arc::clone(&shared));
+            carry(caller.try_clone().unwrap(), node.try_clone().unwrap(), Arc::clone(&shared.lock().unwrap()));
             carry(node, caller, Arc::default());
         }
     });
@@ -47,11 +48,12 @@ fn relay(port: u16) -> Arc<AtomicU64> {
 }
 
 #[test]
-fn no_command_counts_on_a_distant_voter() {
-    let mut cluster = Cluster::unstarted(&["--failover", "2100"]);
+fn no_command_counts_on_a_slow_link() {
+    let mut cluster = Cluster::unstarted(&["--failover", "1500"]);
     cluster.start(0, &[]);
     let invitation = cluster.invitation("start");
-    let delay_ms = relay(cluster.ports[1].1);
+    let for_new_connections = relay(cluster.ports[1].1);
+    let delay_ms = Arc::clone(&for_new_connections.lock().unwrap());
     cluster.start(1, &["--join", &invitation, "--announce", RELAY_HOST]);
     cluster.start(2, &["--join", &invitation]);
     cluster.await_voters(NODES);
@@ -59,8 +61,8 @@ fn no_command_counts_on_a_distant_voter() {
     let await_status = |text: &str| until(text, || cluster.run(&["cluster"]).is_ok_and(|it| it.contains(text)));
     await_status("1 of 3 voters can fail");
 
-    delay_ms.store(800, Ordering::SeqCst);
-    await_status("the round trip to node 1 takes");
+    delay_ms.store(600, Ordering::SeqCst);
+    await_status("node 1 has a round trip");
     await_status("writes stop if another one fails");
     for [command, node] in [["drain", "0"], ["drain", "2"], ["remove", "2"], ["lead", "1"]] {
         let refusal = cluster.run(&["cluster", command, node]).unwrap_err();
@@ -69,5 +71,16 @@ fn no_command_counts_on_a_distant_voter() {
 
     delay_ms.store(0, Ordering::SeqCst);
     await_status("1 of 3 voters can fail");
-    cluster.admin("drain", 2);
+
+    // The leader's heartbeats use an older connection. A check's time covers two round trips, of which the relay delays one.
+    let handshake_ms = Arc::new(AtomicU64::new(1100));
+    *for_new_connections.lock().unwrap() = Arc::clone(&handshake_ms);
+    await_status("the link of nodes 1 and 2 has a round trip");
+    await_status("writes stop if another one fails");
+    let refusal = cluster.run(&["cluster", "drain", "0"]).unwrap_err();
+    assert!(refusal.contains("the link of nodes 1 and 2"), "{refusal}");
+
+    handshake_ms.store(0, Ordering::SeqCst);
+    await_status("1 of 3 voters can fail");
+    cluster.admin("drain", 0);
 }

@@ -187,7 +187,8 @@ fn back_up(node: &Node, options: ClusterBackupOptions) -> Result<String, Refusal
 fn check_quorums(node: &Node, leaving: NodeId, working: &[ReplicaId]) -> Result<(), String> {
     let damaged = damaged_replicas(node);
     let (view, members) = (status::view_with_damage(&node.groups, &damaged), node.groups.members());
-    let broken = [node.groups.unconfirmed_links(), node.groups.broken_links()].concat();
+    let broken =
+        [node.groups.unconfirmed_links(), node.groups.broken_links(), crate::distance::slow_links(node)].concat();
     let stays = |member: &&Member| {
         working.contains(&member.id)
             && member.node != leaving

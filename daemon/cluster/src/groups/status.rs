@@ -62,6 +62,13 @@ pub(crate) fn add_groups(report: &mut ClusterReport, node: &Node, damaged: &[(No
     let (mut view, orders) = (view_with_damage(groups, damaged), groups.orders());
     let shutting_down = nodes_shutting_down(node);
     view.groups.values_mut().for_each(|group| group.members.unready.extend(&shutting_down));
+    for (one, other) in crate::distance::slow_links(node) {
+        for members in view.groups.values_mut().map(|group| &mut group.members) {
+            if [one, other].iter().all(|it| members.voters.contains(it) && !members.unready.contains(it)) {
+                members.unready.push(other);
+            }
+        }
+    }
     for (node, group) in damaged {
         report.warnings.push(format!("node {node} has a damaged table in group {group}; see its log"));
     }
