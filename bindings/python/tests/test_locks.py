@@ -347,6 +347,16 @@ def test_a_leader_resigns_after_its_block_and_is_warned_of_a_campaign_that_is_le
             assert second.leader() == b"a"
 
 
+def test_a_leaders_block_releases_the_lock_although_it_cannot_delete_the_key(db, monkeypatch):
+    def time_out(*_, **__):
+        raise TimeoutError
+
+    with db.session() as session:
+        with pytest.raises(TimeoutError), recipes.Election(db, session, "e").leading(b"a"):
+            monkeypatch.setattr(type(db), "delete", time_out)
+        assert db.lock_info("e") == []
+
+
 def test_a_lost_shared_lock_cannot_be_upgraded(db: corering.Database) -> None:
     with db.session() as a, db.session() as b:
         lock = a.lock("l", mode="shared", lease=0.02)

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from typing import Callable, Optional, TypeVar, Union
 
 from .database import Database
-from .deadlines import deadline
+from .deadlines import cleans_up, deadline
 from .errors import CompactedError, DeniedError, DisconnectedError, Error, LaggedError, NoSessionError
 from .locks import Lock, Session, lock_name
 from .settings import BytesLike, as_bytes
@@ -179,7 +179,13 @@ class Election:
         try:
             yield lock
         finally:
-            self.resign(lock)
+            try:
+                cleans_up(self.resign)(lock)
+            finally:
+                # Unlike the delete of the key, a release goes on in the background after a timeout.
+                if lock.held:
+                    with contextlib.suppress(Error):
+                        lock.release()
 
     def leader(self) -> Optional[bytes]:
         """The current leader, or None. One that released its lock without `resign` is shown until
