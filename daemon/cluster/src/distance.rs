@@ -53,7 +53,3 @@ pub(crate) fn slow_links(node: &Node) -> Vec<(NodeId, NodeId)> {
     links.retain(|(one, other)| status.leader == Some(status.id) && is_near(*one) && is_near(*other));
     Vec::from_iter(links)
 }
-
-pub(crate) fn describe_slow_link((one, other): (NodeId, NodeId)) -> String {
-    format!("the link of nodes {one} and {other} {IS_DISTANT}")
-}

@@ -17,11 +17,12 @@ use std::sync::Arc;
 use corering_engine::raft::{FeatureLevel, Member, Members, RaftGroup as _, RaftStatus, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
 
+use super::distance::{IS_DISTANT, slow_links};
 use super::node::Node;
 use super::node_info::{NodeInfo, is_drained, may_vote, with_info};
 use super::protocol::Refusal;
 use super::tls::Fingerprint;
-use super::{distance, health, leadership_transfer, members};
+use super::{health, leadership_transfer, members};
 
 fn with_drained(member: &Member, is_drained: bool) -> Member {
     with_info(member, |info| NodeInfo { is_drained, drained_run: None, ..info })
@@ -122,17 +123,12 @@ fn check_drain(node: &Node, name: &str) -> Result<CheckedDrain, Refusal> {
     let number = target.node;
     let voters = || next.iter().filter(|member| member.is_voter);
     let working = Vec::from_iter(voters().filter(|it| caught_up.contains(&it.id) && !is_drained(it)).map(|it| it.node));
-    if target.is_voter
-        && let Some((one, other)) = link_against_quorum(&working, voters().count(), &node.groups.broken_links())
-    {
-        let cause = format!("the link of nodes {} and {} is broken", one.min(other), one.max(other));
-        return Err(Refusal::Refused(format!("writes would stop without node {number}: {cause}")));
-    }
-    if target.is_voter
-        && let Some(link) = link_against_quorum(&working, voters().count(), &distance::slow_links(node))
-    {
-        let cause = distance::describe_slow_link(link);
-        return Err(Refusal::Refused(format!("writes would stop without node {number}: {cause}")));
+    for (links, fault) in [(node.groups.broken_links(), "is broken"), (slow_links(node), IS_DISTANT)] {
+        if let Some((one, other)) = link_against_quorum(&working, voters().count(), &links).filter(|_| target.is_voter)
+        {
+            let cause = format!("the link of nodes {} and {} {fault}", one.min(other), one.max(other));
+            return Err(Refusal::Refused(format!("writes would stop without node {number}: {cause}")));
+        }
     }
     let failing = [node.groups.unconfirmed_links(), node.groups.broken_links()].concat();
     if let Some((one, other)) = link_against_quorum(&working, voters().count(), &failing).filter(|_| target.is_voter) {

@@ -7,7 +7,7 @@ use corering_engine::raft::{FeatureLevel, LogIndex, Member, RaftGroup as _, Raft
 use corering_engine::runtime::peers::NodeId;
 use corering_groups::{Findings, RootHealth, UNRESPONSIVE_AFTER, Unready};
 
-use crate::distance::{IS_DISTANT, describe_slow_link, slow_links};
+use crate::distance::{IS_DISTANT, slow_links};
 use crate::groups::status::{add_groups, describe_drains};
 use crate::health::{
     damaged_replicas, lagging_voters, nodes_shutting_down, nodes_with_busy_scripts, unequal_peer_settings,
@@ -140,11 +140,10 @@ fn describe_nodes(status: &RaftStatus, health: &RootHealth) -> Vec<NodeReport> {
 fn warnings(node: &Node, health: &RootHealth, findings: &Findings) -> Vec<String> {
     let slow = |number| format!("node {number} is more than {UNRESPONSIVE_AFTER:?} behind in storing its log");
     let mut all = Vec::from_iter(health.slow.iter().map(slow));
-    let distant = health.distant.iter().map(|number| format!("node {number} {IS_DISTANT}"));
-    for cause in distant.chain(findings.slow_links.iter().copied().map(describe_slow_link)) {
-        all.push(format!(
-            "{cause}, too long for a quorum: repair the link, raise `failover`, or drain a distant voter"
-        ));
+    let distant = health.distant.iter().map(|number| format!("node {number}"));
+    let links = findings.slow_links.iter().map(|(one, other)| format!("the link of nodes {one} and {other}"));
+    for what in distant.chain(links) {
+        all.push(format!("{what} {IS_DISTANT}: repair the link, raise `failover`, or drain a distant voter"));
     }
     for Member { node, .. } in &health.damaged {
         all.push(format!("node {node} has a damaged table, and only a healthy leader can rebuild it; see its log"));
