@@ -96,6 +96,7 @@ impl Groups {
             members.any(|it| it.voters.len() < policy.replicas && it.learners.contains(node))
         });
         let faulty = self.nodes_with_faulty_disks();
+        let distant = self.distant_nodes();
         let worked_at_ns = &mut self.balancer.lock().worked_at_ns;
         let nodes = members.iter().map(|member| {
             let (at_ns, report) = (worked_at_ns.entry(member.node).or_insert(now_ns), view.nodes.get(&member.node));
@@ -104,6 +105,7 @@ impl Groups {
             let silent_ns = now_ns.saturating_sub(*at_ns);
             let state = match self.is_reporting(view, member.node) && !is_faulty {
                 _ if !self.env.may_hold_data(member) => NodeState::Leaving,
+                true if distant.contains(&member.node) => NodeState::Silent,
                 true => NodeState::Active,
                 false if u128::from(silent_ns) > policy.rebuild_after.as_nanos() => NodeState::Leaving,
                 false => NodeState::Silent,
@@ -244,14 +246,14 @@ impl Groups {
         let (view, now_ns) = (self.view(), self.now_ns());
         let layout = self.layout(&view);
         let is_recent = |at_ns: u64| now_ns - at_ns < ORDER_TIMEOUT * self.failover_ns();
-        let faulty = self.nodes_with_faulty_disks();
+        let unfit = [self.nodes_with_faulty_disks(), self.distant_nodes()].concat();
         let in_force = {
             let mut balancer = self.balancer.lock();
             balancer.requested.retain(|slots| view.groups.values().any(|group| group.slots == *slots));
             let pause =
                 |order: &Order| if layout.has_leaving_leader(order.group()) { LEAVING_PAUSE } else { ORDER_TIMEOUT };
             balancer.recent.retain(|(order, at_ns)| now_ns - at_ns < pause(order) * self.failover_ns());
-            let is_up = |node: &NodeId| self.is_reporting(&view, *node) && !faulty.contains(node);
+            let is_up = |node: &NodeId| self.is_reporting(&view, *node) && !unfit.contains(node);
             balancer.orders.retain(|(order, at_ns)| stays_in_force(&view, &layout, *order, is_recent(*at_ns), is_up));
             balancer.orders()
         };

@@ -98,6 +98,16 @@ impl Groups {
         status.members.iter().filter(|it| faulty.contains(&it.id) && !is_silent(it.id)).map(|it| it.node).collect()
     }
 
+    /// The nodes that are too far from the root group's leader to keep it in office. Only that leader knows
+    /// them. None if it needs them for its quorum already: it may itself be the distant one.
+    pub fn distant_nodes(&self) -> Vec<NodeId> {
+        let (status, ids) = (self.root.raft.status(), self.root.raft.distant_replicas());
+        let distant = status.members.iter().filter(|it| ids.contains(&it.id));
+        let voters = status.members.iter().filter(|it| it.is_voter).count();
+        let is_minority = 2 * distant.clone().filter(|it| it.is_voter).count() < voters;
+        distant.filter(|_| is_minority).map(|it| it.node).collect()
+    }
+
     /// Covers all slots, in order. The `unreachable` nodes count as silent at once.
     pub fn health(&self, view: &View, unreachable: &[NodeId]) -> Vec<GroupHealth> {
         let is_up = |node| self.is_reporting(view, node) && !unreachable.contains(&node);

@@ -15,7 +15,7 @@ const GROUPS_MAX: usize = 512;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NodeState {
     Active,
-    /// It does not report or its disk is faulty, and it may come back. It keeps its replicas and gets no more.
+    /// It does not report, its disk is faulty or it is distant, and it may come back. It keeps its replicas and gets no more.
     Silent,
     /// It is drained, or has been silent for too long. A node that is not listed counts as such.
     Leaving,

@@ -17,14 +17,11 @@ pub(crate) const IS_DISTANT: &str = "has a round trip of over a third of `failov
 /// Fewer may be due to a lost packet or a busy machine.
 const SLOW_CHECKS_MIN: u32 = 3;
 
-/// The nodes that may vote, but are too far from this leader to keep it in office. None if it needs
-/// them for its quorum already: it may itself be the distant one.
+/// The [distant nodes](corering_groups::Groups::distant_nodes) that may vote.
 pub(crate) fn distant_nodes(node: &Node) -> Vec<NodeId> {
-    let (status, ids) = (node.root_group.status(), node.root_group.distant_replicas());
-    let distant = status.members.iter().filter(|it| ids.contains(&it.id) && (it.is_voter || may_vote(it)));
-    let voters = status.members.iter().filter(|it| it.is_voter).count();
-    let is_minority = 2 * distant.clone().filter(|it| it.is_voter).count() < voters;
-    distant.filter(|_| is_minority).map(|it| it.node).collect()
+    let distant = node.groups.distant_nodes();
+    let members = node.root_group.status().members.into_iter();
+    members.filter(|it| distant.contains(&it.node) && (it.is_voter || may_vote(it))).map(|it| it.node).collect()
 }
 
 /// Records how long a health check took to connect: a round trip for TCP, and one for TLS.

@@ -42,6 +42,15 @@ struct Remains {
     cut: Option<[NodeId; 2]>,
 }
 
+/// Delays each direction of a node's links.
+fn set_delay(cluster: &Cluster, node: NodeId, delay: Duration) {
+    let delay_ns = delay.as_nanos() as u64;
+    for (from, to) in cluster.node_ids().filter(|other| *other != node).flat_map(|other| [(node, other), (other, node)])
+    {
+        cluster.world.set_link(from, to, |link| link.delay_ns = (delay_ns, delay_ns));
+    }
+}
+
 fn inject(cluster: &Cluster, trouble: Trouble, node: NodeId, other: NodeId) -> Remains {
     let (world, machine, all) = (&cluster.world, cluster.world.machine(node), Vec::from_iter(cluster.node_ids()));
     let others = Remains { healthy: all.iter().copied().filter(|it| *it != node).collect(), cut: None };
@@ -54,9 +63,7 @@ fn inject(cluster: &Cluster, trouble: Trouble, node: NodeId, other: NodeId) -> R
         Trouble::LostOutgoing => cut(&[(node, other)]),
         Trouble::LostIncoming => cut(&[(other, node)]),
         Trouble::Delay => {
-            for (from, to) in others.healthy.iter().flat_map(|other| [(node, *other), (*other, node)]) {
-                world.set_link(from, to, |link| link.delay_ns = (50_000_000, 50_000_000));
-            }
+            set_delay(cluster, node, 50 * MS);
             Remains { healthy: all.clone(), cut: None }
         }
         Trouble::HungDisk => {
@@ -140,22 +147,34 @@ fn a_voter_counts_only_if_its_round_trip_keeps_a_leader_in_office() {
                 cluster.settle();
                 let leaders = Vec::from_iter(cluster.leaders().into_iter().map(|(node, _)| node));
                 let far = cluster.node_ids().find(|node| !leaders.contains(node)).unwrap();
-                let set_delay = |delay: Duration| {
-                    let delay_ns = delay.as_nanos() as u64;
-                    for near in cluster.node_ids().filter(|node| *node != far) {
-                        cluster.world.set_link(far, near, |link| link.delay_ns = (delay_ns, delay_ns));
-                        cluster.world.set_link(near, far, |link| link.delay_ns = (delay_ns, delay_ns));
-                    }
-                };
-                set_delay(one_way);
+                set_delay(cluster, far, one_way);
                 cluster.run_for(20 * FAILOVER);
                 assert_eq!(spare_voters(cluster), Some(vec![spare; 2]), "{one_way:?}\n{}", cluster.describe());
-                set_delay(MS);
+                set_delay(cluster, far, MS);
                 cluster.wait_until("the voter counts", || spare_voters(cluster) == Some(vec![1; 2]));
             };
             with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario);
         });
     }
+}
+
+#[test]
+fn a_distant_node_gets_no_replica_until_its_link_is_fast() {
+    for_each_seed(0..2, |seed| {
+        let scenario = |cluster: &Rc<Cluster>| {
+            cluster.split_into(GROUPS);
+            cluster.settle();
+            let far = NodeId(3);
+            set_delay(cluster, far, FAILOVER / 5);
+            cluster.run_for(10 * FAILOVER);
+            cluster.holders.lock().insert(far.0);
+            cluster.run_for(60 * FAILOVER);
+            assert_eq!(cluster.view().replica_count(far), 0, "{}", cluster.describe());
+            set_delay(cluster, far, MS);
+            cluster.wait_until("it gets a replica", || cluster.view().replica_count(far) > 0);
+        };
+        with_cluster(seed, 4, Link::RELIABLE, |_| (), scenario);
+    });
 }
 
 fn run(seed: u64, trouble: Trouble) {

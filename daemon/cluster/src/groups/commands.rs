@@ -108,7 +108,11 @@ fn split(groups: &Groups, slots: &str) -> Result<String, Refusal> {
 fn await_reports(groups: &Groups) -> Result<(), Refusal> {
     let silent = groups.layout(&groups.view()).nodes.into_iter().find(|(_, node)| node.state == NodeState::Silent);
     silent.map_or(Ok(()), |(node, _)| {
-        let state = if groups.nodes_with_faulty_disks().contains(&node) { "has a faulty disk" } else { "is silent" };
+        let state = match node {
+            _ if groups.nodes_with_faulty_disks().contains(&node) => "has a faulty disk",
+            _ if groups.distant_nodes().contains(&node) => crate::distance::IS_DISTANT,
+            _ => "is silent",
+        };
         Err(Refusal::Wait(format!("node {node} {state}, so groups neither split nor move for balance")))
     })
 }
