@@ -12,7 +12,6 @@ pub const NODES: usize = 3;
 const FLAGS: &[&str] = &["--shards", "2", "--shutdown-timeout", "1"];
 
 pub struct Cluster {
-    home: tempfile::TempDir,
     /// Flags for the nodes that are started from now on.
     pub flags: &'static [&'static str],
     /// For `cluster start --consensus`. The default comes from `CORERING_TEST_CONSENSUS`.
@@ -20,6 +19,8 @@ pub struct Cluster {
     /// Each node's client port and cluster port. The last pair is for a spare node.
     pub ports: Vec<(u16, u16)>,
     pub nodes: Vec<Option<Server>>,
+    /// Dropped after the nodes, which print their logs if the test has failed.
+    home: tempfile::TempDir,
     _reserved: TcpListener,
 }
 
