@@ -179,15 +179,23 @@ fn every_lock_event_is_counted() {
     // The lease is not renewed. Its expiry is detected once by its own release and once by the
     // shard.
     let leased = Acquire { lease: Some(Duration::from_millis(1)), ..try_exclusive(b) };
-    client.acquire(b"c", leased).wait().unwrap();
-    std::thread::sleep(Duration::from_millis(5));
-    assert!(client.release(handle(b"c", b), None).wait().unwrap().expired);
+    let mut leases = 1;
+    loop {
+        client.acquire(b"c", leased).wait().unwrap();
+        leases += 1;
+        std::thread::sleep(Duration::from_millis(5));
+        match client.release(handle(b"c", b), None).wait() {
+            Ok(released) => break assert!(released.expired),
+            // The shard's tick came first.
+            refused => assert!(lock_error(refused) == LockError::NotHeld && leases < 100),
+        }
+    }
     client.acquire(b"c", leased).wait().unwrap();
     while client.lock_info(b"c").wait().unwrap().is_some() {
         std::thread::sleep(Duration::from_millis(5));
     }
     client.end_session(a).wait().unwrap();
-    expected = LockCounts { fenced: 1, grants: 6, expired: 2, orphaned: 2, ..expected };
+    expected = LockCounts { fenced: 1, grants: 4 + leases, expired: leases, orphaned: 2, ..expected };
     assert_eq!((counts(), holds()), (expected, 0));
 }
 
