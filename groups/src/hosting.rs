@@ -179,6 +179,12 @@ impl Groups {
         hosted.values().all(|hosted| hosted.thread != ThreadState::Running || hosted.transfer.is_some())
     }
 
+    /// Whether this node has a whole replica of the group, open or not. True for any group once it is stopping.
+    pub fn keeps_replica(&self, group: GroupId) -> bool {
+        let hosted = self.hosted.lock();
+        self.is_stopping.load(Ordering::Relaxed) || hosted.get(&group).is_some_and(|hosted| hosted.slots.is_some())
+    }
+
     async fn host_replica(&self, group: GroupId, is_whole: bool, executor: &Rc<dyn Executor>) -> Result<()> {
         if !is_whole {
             if !self.may_discard(group, &**executor).await {

@@ -342,12 +342,9 @@ impl Groups {
     fn forget_absent_nodes(&self, members: &[Member]) {
         let mut view = self.view.lock();
         view.obstacles.retain(|_, (_, at_ns)| self.now_ns() < *at_ns + SILENT_AFTER * self.failover_ns());
-        for node in Vec::from_iter(view.nodes.keys().copied().filter(|node| !self.is_reporting(&view, *node))) {
-            view.forget_leader(node);
-            if members.iter().all(|member| member.node != node) {
-                view.nodes.remove(&node);
-            }
-        }
+        let silent = Vec::from_iter(view.nodes.keys().copied().filter(|node| !self.is_reporting(&view, *node)));
+        view.forget_silent(&silent);
+        view.nodes.retain(|node, _| !silent.contains(node) || members.iter().any(|member| member.node == *node));
     }
 }
 

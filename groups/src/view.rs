@@ -1,10 +1,12 @@
 //! One node's picture of the cluster, assembled from reports. No I/O.
 //!
-//! Guards: a group's range never grows and its term never falls, in whatever order reports arrive.
+//! Guards: a group's range never grows and its term never falls, in whatever order reports arrive. Only
+//! the jump in terms of a recovered replica is forgotten, once no running node shares it.
 
 use std::collections::BTreeMap;
 
 use corering_engine::raft::Term;
+use corering_engine::replication::TERM_GAP;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
 
@@ -55,7 +57,20 @@ impl View {
         self.nodes.insert(from, (report, now_ns));
     }
 
-    pub(crate) fn forget_leader(&mut self, node: NodeId) {
+    /// A node that has come from `corering cluster alone` stops if it meets the group's leader, whose
+    /// reports must then count again.
+    pub(crate) fn forget_silent(&mut self, silent: &[NodeId]) {
+        silent.iter().for_each(|node| self.forget_leader(*node));
+        let has_jumped = |group: &GroupView| group.leader.is_none() && group.term.0 >= TERM_GAP;
+        for (id, group) in self.groups.iter_mut().filter(|(_, group)| has_jumped(group)) {
+            let running = self.nodes.iter().filter(|(node, _)| !silent.contains(node));
+            let replicas = running.flat_map(|(_, (report, _))| &report.replicas);
+            let latest = replicas.filter(|it| GroupId::of(it.slots) == *id).map(|it| it.term).max();
+            group.term = latest.filter(|term| term.0 + TERM_GAP / 2 < group.term.0).unwrap_or(group.term);
+        }
+    }
+
+    fn forget_leader(&mut self, node: NodeId) {
         self.groups.values_mut().for_each(|group| _ = group.leader.take_if(|leader| *leader == node));
     }
 
@@ -86,5 +101,43 @@ impl View {
 
     pub fn replica_count(&self, node: NodeId) -> usize {
         self.groups.values().filter(|group| group.members.contains(node)).count()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(view: &mut View, node: u16, term: u64, leads: bool) {
+        let replica = ReplicaReport {
+            slots: SlotRange::ALL,
+            term: Term(term),
+            is_established: true,
+            is_pure: true,
+            is_split_blocked: false,
+            table_bytes: 0,
+            commands: 0,
+            leads: leads.then(Membership::default),
+        };
+        let sequence = view.nodes.get(&NodeId(node)).map_or(0, |(last, _)| last.sequence + 1);
+        view.record(NodeId(node), NodeReport { sequence, replicas: vec![replica], ..NodeReport::default() }, 0);
+    }
+
+    #[test]
+    fn a_leader_counts_again_only_after_a_jump_in_terms_that_no_running_node_shares() {
+        for (terms_of_others, silent, expected) in [
+            ([3, TERM_GAP + 3], &[NodeId(2)][..], Some(NodeId(0))),
+            ([3, 4], &[NodeId(2)], None),
+            ([TERM_GAP + 3, TERM_GAP + 3], &[NodeId(2)], None),
+            ([3, TERM_GAP + 3], &[NodeId(1)], Some(NodeId(2))),
+        ] {
+            let mut view = View::default();
+            report(&mut view, 0, 3, true);
+            report(&mut view, 1, terms_of_others[0], false);
+            report(&mut view, 2, terms_of_others[1], true);
+            view.forget_silent(silent);
+            report(&mut view, 0, 3, true);
+            assert_eq!(view.groups[&GroupId(0)].leader, expected, "{terms_of_others:?}, {silent:?}");
+        }
     }
 }

@@ -40,8 +40,8 @@ fn takeover(group: GroupId, term: Term, own: ReplicaId, members: &[Member]) -> O
 
 /// This node's replicas whose terms have jumped.
 pub(crate) struct Takeovers {
-    /// For the replicas that are not open yet.
-    at_start: Mutex<Vec<Takeover>>,
+    /// Also for the replicas that are not open yet, or that have closed and may have left frames to send.
+    latest: Mutex<Vec<Takeover>>,
     pub node: OnceLock<Weak<Node>>,
     control: ControlSender,
     started_at: Instant,
@@ -62,21 +62,24 @@ impl Takeovers {
         };
         let root = dir.host().ok().map(|host| (GroupId::ROOT, host));
         let at_start = stored_replicas(dir).unwrap_or_default().into_iter().chain(root).filter_map(read);
-        let at_start = Mutex::new(at_start.collect());
-        Takeovers { at_start, node: OnceLock::new(), control, started_at: Instant::now() }
+        Takeovers { latest: Mutex::new(at_start.collect()), node: OnceLock::new(), control, started_at: Instant::now() }
     }
 
     fn current(&self) -> Vec<Takeover> {
-        let mut all = Vec::new();
-        for replica in self.node.get().and_then(Weak::upgrade).iter().flat_map(|node| node.groups.replicas()) {
-            let status = replica.raft.status();
-            self.at_start.lock().retain(|(group, ..)| *group != replica.group.0);
-            all.extend(takeover(replica.group, status.term, status.id, &status.members));
+        let node = self.node.get().and_then(Weak::upgrade);
+        let mut all = self.latest.lock();
+        if let Some(node) = &node {
+            let open = node.groups.replicas();
+            all.retain(|(group, ..)| {
+                open.iter().all(|replica| replica.group.0 != *group) && node.groups.keeps_replica(GroupId(*group))
+            });
+            all.extend(open.iter().filter_map(|replica| {
+                let status = replica.raft.status();
+                takeover(replica.group, status.term, status.id, &status.members)
+            }));
         }
-        all.extend(self.at_start.lock().iter().cloned());
         all.sort_by_key(|(group, _, voters, _)| (*group != GroupId::ROOT.0, voters.len()));
-        all.truncate(NAMED_MAX);
-        all
+        all.iter().take(NAMED_MAX).cloned().collect()
     }
 
     pub fn add_to(&self, message: &mut Value) {
