@@ -73,16 +73,7 @@ impl RootHealth {
         let discounted =
             [&health.slow, &health.distant, &findings.faulty_disks, &findings.shutting_down].into_iter().flatten();
         health.discounted = Vec::from_iter(BTreeSet::from_iter(discounted.copied().chain(damaged)));
-        health.discount_links(status, links);
-        for &(one, other) in &findings.slow_links {
-            let counts = |node| {
-                let is_its_voter = |it: &Member| it.node == node && it.is_voter && !health.silent.contains(&it.id);
-                status.members.iter().any(is_its_voter) && !health.discounted.contains(&node)
-            };
-            if counts(one) && counts(other) {
-                health.discounted.push(other);
-            }
-        }
+        health.discount_links(status, links, &findings.slow_links);
 
         let is_superseded = |member: &&Member| {
             member.is_voter && findings.rebuilding.contains(&member.node)
@@ -111,7 +102,7 @@ impl RootHealth {
         self.damaged.extend(is(Unready::Damaged).then(|| member.clone()));
     }
 
-    fn discount_links(&mut self, status: &RaftStatus, links: [Vec<Link>; 2]) {
+    fn discount_links(&mut self, status: &RaftStatus, links: [Vec<Link>; 2], slow: &[Link]) {
         let own = status.members.iter().find(|member| member.id == status.id).map(|member| member.node);
         let replicas = |node| status.members.iter().filter(move |it| it.node == node);
         let responds = |node| replicas(node).any(|it| !self.silent.contains(&it.id));
@@ -122,7 +113,8 @@ impl RootHealth {
         let [(unconfirmed, _), (broken, of_learners)]: [(BTreeSet<Link>, BTreeSet<Link>); 2] = links
             .map(|links| links.into_iter().filter(matters).map(sort).partition(|link| votes(link.0) && votes(link.1)));
         self.broken_learner_links = Vec::from_iter(of_learners);
-        for (one, other) in broken.iter().chain(&unconfirmed) {
+        let slow = Vec::from_iter(slow.iter().filter(|link| votes(link.0) && votes(link.1)));
+        for (one, other) in broken.iter().chain(&unconfirmed).chain(slow) {
             // A quorum has at most one of its ends.
             if !self.discounted.contains(one) && !self.discounted.contains(other) {
                 self.discounted.push(*other);

@@ -3,11 +3,13 @@
 //! Leaves to `corering_groups`, where the simulation tests it: counting the voters that can fail.
 
 use corering_engine::raft::protocol::UPGRADE_IN_PROGRESS;
+use std::collections::BTreeSet;
+
 use corering_engine::raft::{FeatureLevel, LogIndex, Member, RaftGroup as _, RaftStatus, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
 use corering_groups::{Findings, RootHealth, UNRESPONSIVE_AFTER, Unready};
 
-use crate::distance::{IS_DISTANT, slow_links};
+use crate::distance::{IS_DISTANT, distant_nodes, slow_links};
 use crate::groups::status::{add_groups, describe_drains};
 use crate::health::{
     damaged_replicas, lagging_voters, nodes_shutting_down, nodes_with_busy_scripts, unequal_peer_settings,
@@ -140,10 +142,11 @@ fn describe_nodes(status: &RaftStatus, health: &RootHealth) -> Vec<NodeReport> {
 fn warnings(node: &Node, health: &RootHealth, findings: &Findings) -> Vec<String> {
     let slow = |number| format!("node {number} is more than {UNRESPONSIVE_AFTER:?} behind in storing its log");
     let mut all = Vec::from_iter(health.slow.iter().map(slow));
-    let distant = health.distant.iter().map(|number| format!("node {number}"));
+    let distant = BTreeSet::from_iter(health.distant.iter().copied().chain(distant_nodes(node)));
+    let distant = distant.iter().map(|number| format!("node {number}"));
     let links = findings.slow_links.iter().map(|(one, other)| format!("the link of nodes {one} and {other}"));
     for what in distant.chain(links) {
-        all.push(format!("{what} {IS_DISTANT}: repair the link, raise `failover`, or drain a distant voter"));
+        all.push(format!("{what} {IS_DISTANT}: repair the link, raise `failover`, or drain a distant node"));
     }
     for Member { node, .. } in &health.damaged {
         all.push(format!("node {node} has a damaged table, and only a healthy leader can rebuild it; see its log"));

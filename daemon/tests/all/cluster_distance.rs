@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, NODES};
-use crate::common::until;
+use crate::common::{Client, until};
 
 const RELAY_HOST: &str = "127.0.0.2";
 
@@ -83,4 +83,26 @@ fn no_command_counts_on_a_slow_link() {
     handshake_ms.store(0, Ordering::SeqCst);
     await_status("1 of 3 voters can fail");
     cluster.admin("drain", 0);
+}
+
+#[test]
+fn distant_nodes_that_join_a_server_vote_only_once_they_are_near() {
+    let mut cluster = Cluster::unstarted(&["--failover", "1500"]);
+    cluster.start(0, &[]);
+    let (invitation, delay_ms) = (cluster.invitation("start"), Arc::new(AtomicU64::new(700)));
+    for node in 1..NODES {
+        *relay(cluster.ports[node].1).lock().unwrap() = Arc::clone(&delay_ms);
+        cluster.start(node, &["--join", &invitation, "--announce", RELAY_HOST]);
+    }
+    until("the status names both", || {
+        let status = cluster.run(&["cluster"]).unwrap_or_default();
+        status.contains("node 1 has a round trip") && status.contains("node 2 has a round trip")
+    });
+    until("both have the log", || (1..NODES).all(|node| cluster.lag(node) == Some(0)));
+    std::thread::sleep(Duration::from_secs(1));
+    assert_eq!(cluster.roles(), ["leads", "follows", "follows"]);
+    Client::connect(cluster.port(0)).ok("SET a 1");
+
+    delay_ms.store(0, Ordering::SeqCst);
+    cluster.await_voters(NODES);
 }

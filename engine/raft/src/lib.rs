@@ -331,6 +331,11 @@ pub trait RaftGroup: Send + Sync {
         Vec::new()
     }
 
+    /// Leader only: the replicas whose last round trip would not have kept it in office, or that have yet to reply.
+    fn late_replicas(&self) -> Vec<ReplicaId> {
+        Vec::new()
+    }
+
     /// Proposes a new membership as one atomic change. [`RaftEvent::MembersChanged`] reports its
     /// commit. Only one change may be in progress. Rejected unless the term and the members still
     /// equal those in `seen`, so that it cannot undo a concurrent change.

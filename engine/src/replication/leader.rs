@@ -276,7 +276,7 @@ async fn run_membership(context: Rc<LeaderContext>, voting: VoterPolicy) {
                     .iter()
                     .any(|(replica, match_index)| *replica == id && *match_index >= commit_index)
         };
-        if let Some(members) = membership::next_membership(&status, voting, is_caught_up) {
+        if let Some(members) = membership::next_membership(&status, voting, &group.late_replicas(), is_caught_up) {
             // Rejected while another change is in progress. The next round tries again.
             let _ = group.change_members(&status, members);
         }

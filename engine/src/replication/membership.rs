@@ -53,10 +53,25 @@ pub fn with_learner(members: &Members, before: &Members, new: &Member) -> Option
 }
 
 /// The membership that the leader should propose next. `None`: no change. `is_caught_up` says
-/// whether a replica has everything that was committed a moment ago.
+/// whether a replica has everything that was committed a moment ago. The `late` replicas are promoted
+/// last, and only if the quorum will not need them, unless it needs such replicas already.
 pub fn next_membership(
     status: &RaftStatus,
     voting: VoterPolicy,
+    late: &[ReplicaId],
+    is_caught_up: impl Fn(ReplicaId) -> bool,
+) -> Option<Members> {
+    let needs_late = |members: &Members| {
+        let voters = members.iter().filter(|member| member.is_voter);
+        2 * voters.clone().filter(|voter| late.contains(&voter.id)).count() >= voters.count()
+    };
+    with_promotions(status, voting, late, is_caught_up).filter(|next| !needs_late(next) || needs_late(&status.members))
+}
+
+fn with_promotions(
+    status: &RaftStatus,
+    voting: VoterPolicy,
+    late: &[ReplicaId],
     is_caught_up: impl Fn(ReplicaId) -> bool,
 ) -> Option<Members> {
     let is_lost = |id| {
@@ -77,6 +92,7 @@ pub fn next_membership(
         }
     }
     ready.retain(|member| (voting.may_vote)(member));
+    ready.sort_by_key(|member| late.contains(&member.id));
     let lost = voters.iter().find(|voter| is_lost(voter.id));
     let lost = lost.or_else(|| voters.iter().find(|voter| !(voting.may_vote)(voter)));
     if let (Some(lost), Some(new)) = (lost, ready.first()) {
@@ -118,7 +134,7 @@ mod tests {
 
     fn next_by(voting: VoterPolicy, members: Members, is_caught_up: &[u64], lost: &[u64]) -> Option<Members> {
         let status = status_of(members, lost.iter().map(|id| (ReplicaId(*id), LOST_AFTER)).collect());
-        next_membership(&status, voting, |id| is_caught_up.contains(&id.0))
+        next_membership(&status, voting, &[], |id| is_caught_up.contains(&id.0))
     }
 
     fn status_of(members: Members, since_last_contact: Vec<(ReplicaId, Duration)>) -> RaftStatus {
@@ -142,7 +158,7 @@ mod tests {
         let next = [true, true, false, true, true, true].map(|is_faulty| {
             let mut status = status_of(members(&replicas, &[1, 2, 3]), vec![(ReplicaId(3), Duration::ZERO)]);
             faults.add_to(&mut status, is_faulty.then_some(ReplicaId(3)).as_slice(), LOST_AFTER / 2);
-            next_membership(&status, VoterPolicy::default(), |_| true)
+            next_membership(&status, VoterPolicy::default(), &[], |_| true)
         });
         assert_eq!(next, [None, None, None, None, None, Some(members(&replicas, &[1, 2, 4]))]);
     }
@@ -154,6 +170,25 @@ mod tests {
         assert_eq!(next_of(members(&replicas[..3], &[1]), &[2], &[]), None);
         assert_eq!(next_of(members(&replicas[..3], &[1]), &[2, 3], &[]), Some(members(&replicas[..3], &[1, 2, 3])));
         assert_eq!(next_of(members(&replicas, &[1, 2, 3]), &[4], &[]), None);
+    }
+
+    #[test]
+    fn no_promotion_makes_the_quorum_depend_on_late_replies() {
+        let replicas = [(1, 1), (2, 2), (3, 3), (4, 4), (5, 5)];
+        for (target, count, voters, late, expected) in [
+            (3, 3, &[1][..], &[2, 3][..], None),
+            (3, 3, &[1], &[2], Some(&[1, 2, 3][..])),
+            (3, 4, &[1], &[2, 3], Some(&[1, 2, 4])),
+            (3, 5, &[1], &[2, 3], Some(&[1, 4, 5])),
+            (5, 5, &[1, 2, 3], &[4, 5], Some(&[1, 2, 3, 4, 5])),
+            (5, 5, &[1, 2, 3], &[3, 4, 5], None),
+            (5, 5, &[1, 2, 3], &[2, 3, 4], Some(&[1, 2, 3, 4, 5])),
+        ] {
+            let status = status_of(members(&replicas[..count], voters), vec![]);
+            let voting = VoterPolicy { voters: target, ..VoterPolicy::default() };
+            let next = next_membership(&status, voting, &Vec::from_iter(late.iter().copied().map(ReplicaId)), |_| true);
+            assert_eq!(next, expected.map(|voters| members(&replicas[..count], voters)), "{voters:?}, {late:?}");
+        }
     }
 
     #[test]

@@ -108,13 +108,18 @@ fn split(groups: &Groups, slots: &str) -> Result<String, Refusal> {
 fn await_reports(groups: &Groups) -> Result<(), Refusal> {
     let silent = groups.layout(&groups.view()).nodes.into_iter().find(|(_, node)| node.state == NodeState::Silent);
     silent.map_or(Ok(()), |(node, _)| {
-        let state = match node {
-            _ if groups.nodes_with_faulty_disks().contains(&node) => "has a faulty disk",
-            _ if groups.distant_nodes().contains(&node) => crate::distance::IS_DISTANT,
-            _ => "is silent",
-        };
-        Err(Refusal::Wait(format!("node {node} {state}, so groups neither split nor move for balance")))
+        Err(Refusal::Wait(format!("{}, so groups neither split nor move for balance", describe_unfit(groups, node))))
     })
+}
+
+/// Why the balancer counts a node as [silent](NodeState::Silent).
+fn describe_unfit(groups: &Groups, node: NodeId) -> String {
+    let state = match node {
+        _ if groups.nodes_with_faulty_disks().contains(&node) => "has a faulty disk",
+        _ if groups.distant_nodes().contains(&node) => crate::distance::IS_DISTANT,
+        _ => "is silent",
+    };
+    format!("node {node} {state}")
 }
 
 fn balance(node: &Node, is_dry: bool) -> Result<String, Refusal> {
@@ -309,9 +314,12 @@ pub(crate) fn check_removal(node: &Node, member: &Member, working: &[ReplicaId])
         let silent = layout.nodes.iter().find(|(other, it)| **other != leaving && it.state == NodeState::Silent);
         let voters = view.groups.values().map(|group| group.members.voters.len()).min().unwrap_or(0);
         return Err(match (others < voters.min(layout.replicas_per_group), silent) {
-            (true, Some((silent, _))) => format!(
-                "no node can take the replicas of node {leaving} while node {silent} is unresponsive or has a faulty disk"
-            ),
+            (true, Some((silent, _))) => {
+                format!(
+                    "no node can take the replicas of node {leaving} while {}",
+                    describe_unfit(&node.groups, *silent)
+                )
+            }
             (true, None) if check_quorums(node, leaving, working).is_err() => {
                 format!(
                     "no node can take the replicas of node {leaving}, and writes would stop without it: add one first"

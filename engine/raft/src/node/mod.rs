@@ -689,6 +689,10 @@ impl RaftGroup for RaftNode {
         self.shared.state.lock().raft.distant_followers()
     }
 
+    fn late_replicas(&self) -> Vec<ReplicaId> {
+        self.shared.state.lock().raft.late_followers()
+    }
+
     fn change_members(&self, seen: &RaftStatus, members: Members) -> std::result::Result<LogId, RaftError> {
         self.shared.update(|state, now| {
             if state.raft.config().members != seen.members {
