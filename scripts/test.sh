@@ -196,6 +196,8 @@ echo "all        $(printf '%5d' $((SECONDS - began))) s   $tests tests"
 if [ "$failed" != 0 ]; then
     echo "== the end of $failed_step.log"
     tail -n 40 "$logs/$failed_step.log" | cut -c 1-400
+    panics=$(grep -A 2 --no-group-separator "^ *thread '.*panicked at" "$logs/$failed_step.log" | awk '!seen[$0]++' | sed 60q | cut -c 1-400)
+    [ -z "$panics" ] || printf '== the panics in %s.log\n%s\n' "$failed_step" "$panics"
     left=$((${#steps[@]} - passed - failed))
     [ "$left" = 0 ] || echo "$left steps were not run"
     echo "test: step '$failed_step' failed ($why); to rerun it: bash scripts/test.sh $failed_step"
