@@ -331,7 +331,7 @@ pub trait RaftGroup: Send + Sync {
         Vec::new()
     }
 
-    /// Leader only: the replicas whose last round trip would not have kept it in office, or that have yet to reply.
+    /// Leader only: the replicas whose last round trip was that long, or that have yet to reply.
     fn late_replicas(&self) -> Vec<ReplicaId> {
         Vec::new()
     }

@@ -54,18 +54,22 @@ pub fn with_learner(members: &Members, before: &Members, new: &Member) -> Option
 
 /// The membership that the leader should propose next. `None`: no change. `is_caught_up` says
 /// whether a replica has everything that was committed a moment ago. The `late` replicas are promoted
-/// last, and only if the quorum will not need them, unless it needs such replicas already.
+/// last. They never make the quorum depend on late replies, and as further voters they never cost a spare.
 pub fn next_membership(
     status: &RaftStatus,
     voting: VoterPolicy,
     late: &[ReplicaId],
     is_caught_up: impl Fn(ReplicaId) -> bool,
 ) -> Option<Members> {
-    let needs_late = |members: &Members| {
+    // The voters, and how many of those that reply in time are beyond a quorum.
+    let count = |members: &Members| {
         let voters = members.iter().filter(|member| member.is_voter);
-        2 * voters.clone().filter(|voter| late.contains(&voter.id)).count() >= voters.count()
+        let (all, timely) = (voters.clone().count(), voters.filter(|voter| !late.contains(&voter.id)).count());
+        (all, timely.cast_signed() - (all / 2 + 1).cast_signed())
     };
-    with_promotions(status, voting, late, is_caught_up).filter(|next| !needs_late(next) || needs_late(&status.members))
+    let next = with_promotions(status, voting, late, is_caught_up)?;
+    let ((voters, spare), (next_voters, next_spare)) = (count(&status.members), count(&next));
+    (next_spare >= spare || next_spare >= 0 && next_voters == voters).then_some(next)
 }
 
 fn with_promotions(
@@ -180,8 +184,8 @@ mod tests {
             (3, 3, &[1], &[2], Some(&[1, 2, 3][..])),
             (3, 4, &[1], &[2, 3], Some(&[1, 2, 4])),
             (3, 5, &[1], &[2, 3], Some(&[1, 4, 5])),
-            (5, 5, &[1, 2, 3], &[4, 5], Some(&[1, 2, 3, 4, 5])),
-            (5, 5, &[1, 2, 3], &[3, 4, 5], None),
+            (5, 5, &[1, 2, 3], &[4, 5], None),
+            (5, 5, &[1, 2, 3], &[4], Some(&[1, 2, 3, 4, 5])),
             (5, 5, &[1, 2, 3], &[2, 3, 4], Some(&[1, 2, 3, 4, 5])),
         ] {
             let status = status_of(members(&replicas[..count], voters), vec![]);

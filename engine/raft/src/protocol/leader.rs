@@ -153,10 +153,9 @@ impl Consensus {
         followers.filter(|(_, peer)| is_distant(peer)).map(|(id, _)| *id).collect()
     }
 
-    /// The followers whose last reply to a heartbeat came too late for CheckQuorum, or that have sent none.
+    /// The followers whose last reply to a heartbeat was late, or that have sent none.
     pub fn late_followers(&self) -> Vec<ReplicaId> {
-        let limit = self.timeouts.round_trip_limit();
-        let is_late = |peer: &Follower| peer.heard_at == 0 || peer.heard_at > peer.acked_round + limit;
+        let is_late = |peer: &Follower| peer.heard_at == 0 || peer.late_since.is_some();
         let followers = self.leader_state.iter().flat_map(|leader_state| &leader_state.followers);
         followers.filter(|(_, peer)| is_late(peer)).map(|(id, _)| *id).collect()
     }

@@ -41,15 +41,10 @@ impl Timeouts {
         }
     }
 
-    /// The longest round trip with which a leader lasts: [`round_trip_limit`](Self::round_trip_limit), less
-    /// a margin for jitter.
+    /// The longest round trip with which a leader lasts. CheckQuorum allows `election_min`, less the
+    /// interval to the next reply; the rest is a margin for jitter.
     pub fn round_trip_max(self) -> u64 {
         self.election_max / 3
-    }
-
-    /// With a longer round trip, CheckQuorum fails before each next reply.
-    pub(super) fn round_trip_limit(self) -> u64 {
-        self.election_min - self.heartbeat_interval
     }
 
     /// These timeouts, shortened as needed for a follower that reports this no-vote period.
