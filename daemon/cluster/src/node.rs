@@ -158,7 +158,7 @@ impl Node {
         let (lock, identity) = NodeIdentity::lock_and_load(&dir)?;
         let saved_catalog = Arc::clone(&identity.catalog);
         let takeovers = groups::takeover::Takeovers::read(&dir, control.clone());
-        let peer_directory = Arc::new(PeerDirectory::new(lock, identity, access, takeovers)?);
+        let peer_directory = Arc::new(PeerDirectory::new(lock, identity, access, takeovers, failover)?);
         // From now on restored replicas are ordinary ones, which a later join must leave alone.
         peer_directory.update_identity(|identity| identity.share = None)?;
         let (catalog, catalog_workers) = Catalog::new(Arc::clone(&peer_directory), saved_catalog);

@@ -35,8 +35,7 @@ use super::removals::{Removals, has_valid_proof};
 use super::resolver::Resolver;
 use super::tls::{Fingerprint, NodeTls, OutgoingStream};
 
-/// Timeout for each step of opening a Raft frame stream.
-const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
+const DIAL_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 /// Timeout for each step of opening any other connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the reply to a request, which may wait for a membership change.
@@ -134,6 +133,8 @@ pub struct PeerDirectory {
     /// Frame senders that the member list lacked. They get node ids from `u16::MAX` downward.
     aliases: Mutex<Vec<Fingerprint>>,
     pub(super) takeovers: Takeovers,
+    /// For each step of opening a Raft frame stream. It exceeds any round trip that suits `failover`.
+    dial_timeout: Duration,
 }
 
 impl PeerDirectory {
@@ -142,6 +143,7 @@ impl PeerDirectory {
         identity: NodeIdentity,
         access: Arc<LiveAccess>,
         takeovers: Takeovers,
+        failover: Duration,
     ) -> Result<PeerDirectory, Failure> {
         Ok(PeerDirectory {
             tls: identity.tls()?,
@@ -159,6 +161,7 @@ impl PeerDirectory {
             descriptions: Mutex::default(),
             aliases: Mutex::default(),
             takeovers,
+            dial_timeout: DIAL_TIMEOUT_MIN.max(failover / 2),
         })
     }
 
@@ -408,7 +411,7 @@ impl Dial for PeerDirectory {
     fn dial(&self, to: NodeId) -> io::Result<Box<dyn OutboundStream>> {
         let info =
             self.find(to).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no member has this node id"))?;
-        let mut stream = self.connect(&info.cluster_address, &info.key, DIAL_TIMEOUT)?;
+        let mut stream = self.connect(&info.cluster_address, &info.key, self.dial_timeout)?;
         let mut request = self.greeting(&info.key);
         request["want"] = "frames".into();
         self.takeovers.add_to(&mut request);

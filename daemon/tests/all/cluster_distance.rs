@@ -89,7 +89,7 @@ fn no_command_counts_on_a_slow_link() {
 fn distant_nodes_that_join_a_server_vote_only_once_they_are_near() {
     let mut cluster = Cluster::unstarted(&["--failover", "1500"]);
     cluster.start(0, &[]);
-    let (invitation, delay_ms) = (cluster.invitation("start"), Arc::new(AtomicU64::new(700)));
+    let (invitation, delay_ms) = (cluster.invitation("start"), Arc::new(AtomicU64::new(550)));
     for node in 1..NODES {
         *relay(cluster.ports[node].1).lock().unwrap() = Arc::clone(&delay_ms);
         cluster.start(node, &["--join", &invitation, "--announce", RELAY_HOST]);
