@@ -7,6 +7,7 @@ use std::cell::LazyCell;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use corering_engine::event::Event;
 use corering_engine::mailbox::Mailbox;
@@ -152,6 +153,17 @@ impl Groups {
     /// Whether an attempt to [grow](Groups::grow) has found all voters ready, and now waits for the disk.
     pub fn is_flushing_to_grow(&self) -> bool {
         self.root.leader().is_some_and(|leader| leader.is_flushing.load(Ordering::SeqCst))
+    }
+
+    /// Each claim to lead a data group in the nodes' last reports, outdated or not, and the age of its report.
+    pub fn reported_leaders(&self) -> Vec<(GroupId, Term, NodeId, Duration)> {
+        let (view, mut leaders) = (self.view.lock(), Vec::new());
+        for (node, (report, at_ns)) in &view.nodes {
+            let age = Duration::from_nanos(self.now_ns().saturating_sub(*at_ns));
+            let led = report.replicas.iter().filter(|replica| replica.leads.is_some());
+            leaders.extend(led.map(|replica| (GroupId::of(replica.slots), replica.term, *node, age)));
+        }
+        leaders
     }
 
     /// The groups that have gone on without their quorums, and how often.

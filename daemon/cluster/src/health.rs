@@ -274,8 +274,8 @@ pub(super) fn handle_check(node: &Node, key: &Fingerprint, request: &Value) -> V
     if !node.peers.trusts(key, request) {
         return Refusal::Wait(NOT_A_MEMBER.to_owned()).to_json();
     }
-    if let Some(objection) = takeover::objection(node, request) {
-        return Refusal::Refused(objection).to_json();
+    if let Some(objection) = takeover::objection(node, key, request) {
+        return objection.to_json();
     }
     record_message(node, key, request);
     if request["probe_disk"] == true && !await_probe(node.groups.probe_disk()) {
@@ -381,7 +381,9 @@ pub(super) fn exchange(node: &Node, other: &NodeInfo, disk: DiskReport) -> io::R
         return Ok(());
     }
     let reply = protocol::call(&mut stream, &request).inspect_err(|error| node.peers.takeovers.stop_at(error));
-    if let Some(objection) = reply.as_ref().ok().and_then(|reply| takeover::objection(node, reply)) {
+    if let Some(Refusal::Refused(objection) | Refusal::Wait(objection)) =
+        reply.as_ref().ok().and_then(|reply| takeover::objection(node, key, reply))
+    {
         return Err(io::Error::other(format!("its replica comes from `corering cluster alone`, but {objection}")));
     }
     match reply {

@@ -108,9 +108,11 @@ fn handle_request(
             let is_unlisted_member = || status.leader != Some(status.id) && node.peers.trusts(key, request);
             let from = node.peers.node_id_by_key(key).or_else(|| is_unlisted_member().then(|| node.peers.alias(key)));
             let Some(from) = from else { return refuse(&mut stream, NOT_A_MEMBER) };
-            if let Some(objection) = crate::groups::takeover::objection(node, request) {
-                tracing::warn!("refusing node {from}, whose replica comes from `corering cluster alone`: {objection}");
-                return refuse(&mut stream, &objection);
+            if let Some(objection) = crate::groups::takeover::objection(node, key, request) {
+                if let protocol::Refusal::Refused(cause) = &objection {
+                    tracing::warn!("refusing node {from}, whose replica comes from `corering cluster alone`: {cause}");
+                }
+                return protocol::write_message(&mut stream, &objection.to_json());
             }
             node.peers.record_greeting(key, request);
             protocol::write_message(&mut stream, &json!({}))?;

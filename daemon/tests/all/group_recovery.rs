@@ -38,6 +38,30 @@ fn a_node_that_could_not_ask_the_others_does_not_overwrite_their_quorum() {
 }
 
 #[test]
+fn a_voter_that_meets_the_recovered_node_first_waits_for_the_rest_of_its_quorum() {
+    for groups in ["all", "8192"] {
+        let mut cluster = two_groups(&[]);
+        cluster.stop(2);
+        until("a write succeeds", || !Client::connect(cluster.port(0)).cmd("MSET a new b new").is_error());
+        (0..2).for_each(|node| cluster.stop(node));
+        tool(0, &["cluster", "alone", "--group", groups], &[&cluster.dir(2)]);
+        // Node 0 then waits for 16 s, in case the others start slowly.
+        let flags = std::mem::replace(&mut cluster.flags, &["--groups-per-node", "0", "--failover", "4000"]);
+        cluster.start(0, &[]);
+        cluster.flags = flags;
+        cluster.start(2, &[]);
+        let mut recovered = cluster.nodes[2].take().unwrap();
+        until("node 0 puts node 2 off", || recovered.log_text().contains("to elect a leader first"));
+        cluster.start(1, &[]);
+        let (status, log) = (recovered.wait(), recovered.log_text());
+        assert!(status.code() == Some(1) && log.contains("has not lost its quorum"), "{status}: {log}");
+        for node in 0..2 {
+            until("it has the write", || text(&Client::connect(cluster.port(node)).cmd("MGET a b")) == "new new");
+        }
+    }
+}
+
+#[test]
 fn a_follower_of_such_a_node_does_not_disturb_that_quorum_either() {
     let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
     (1..3).for_each(|node| join(&mut cluster, node, &[]));
@@ -138,7 +162,13 @@ fn a_recovered_group_gets_the_keyspaces_that_it_has_missed() {
         Client::connect(cluster.port(0)).ok("CACHE.LIMIT 0 NONE");
         (0..2).for_each(|node| cluster.stop(node));
         tool(0, &["cluster", "alone", "--group", stale], &[&cluster.dir(2)]);
-        (0..3).rev().for_each(|node| cluster.start(node, &[]));
+        (1..3).rev().for_each(|node| cluster.start(node, &[]));
+        // Otherwise nodes 0 and 1 would be a quorum.
+        until("node 1 is rebuilt", || {
+            let log = cluster.nodes[1].as_ref().unwrap().log_text();
+            log.contains("by a snapshot") || log.contains("from a snapshot")
+        });
+        cluster.start(0, &[]);
         await_status(&cluster, "1 of 3 voters can fail");
 
         let db = connect();

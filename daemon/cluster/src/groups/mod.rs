@@ -3,6 +3,7 @@
 //! Leaves to the daemon's main thread: serving the root group. To a [`GroupService`]: the others.
 
 pub mod commands;
+mod leader_history;
 pub mod recovery;
 pub(crate) mod root_voters;
 pub(crate) mod roster;

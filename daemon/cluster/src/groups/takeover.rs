@@ -1,47 +1,49 @@
 //! Keeps the replicas that continue from `corering cluster alone --group` from overwriting a group that works.
 //!
 //! Guards: a node names such replicas before it sends any Raft frame, and in each health check, which
-//! spreads users and removals. A peer that knows a leader from before their jump in terms refuses both.
-//! If such a group still has only one voter, the node stops. Of two nodes that were made the only voter
+//! spreads users and removals. A peer refuses both, or puts them off, as `leader_history.rs` decides.
+//! If a refused group still has only one voter, the node stops. Of two nodes that were made the only voter
 //! of one group, the one that has started later stops. Both sides keep their data.
-//! Does not: protect a group that has no leader when the two meet.
+//! Does not: protect a group whose nodes were stopped, and start one by one.
 
+use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use corering_engine::Error;
+use corering_engine::raft::RaftGroup as _;
 use corering_engine::raft::store::RaftStore;
-use corering_engine::raft::{Member, RaftGroup as _, ReplicaId, Term};
-use corering_engine::replication::{TERM_GAP, is_half_done};
+use corering_engine::replication::is_half_done;
 use corering_engine::runtime::Host;
 use corering_groups::GroupId;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
+use super::leader_history::{LeaderHistory, Lineage, Verdict};
 use super::recovery::stored_replicas;
 use super::survey::stored_members;
 use crate::control::{ControlEvent, ControlSender};
 use crate::node::Node;
 use crate::node_dir::NodeDir;
+use crate::protocol::Refusal;
+use crate::tls::Fingerprint;
 
 const HAS_LEADER: &str = "has not lost its quorum";
 /// So that they fit into a message. One objection is enough.
 const NAMED_MAX: usize = 64;
+/// How long a group without a leader holds off a recovered replica: a restart and an election.
+const PATIENCE_MIN: Duration = Duration::from_secs(5);
+const PATIENCE_FAILOVERS: u32 = 4;
 
-/// A group's number, its term, the nodes of its voters, and whether this replica is the only one.
-type Takeover = (u16, u64, Vec<u16>, bool);
+/// The fields of a [`Lineage`], and for how many milliseconds the sender has known it.
+type Named = (u16, u64, Vec<u16>, bool, u64);
 
-fn takeover(group: GroupId, term: Term, own: ReplicaId, members: &[Member]) -> Option<Takeover> {
-    let voters = members.iter().filter(|member| member.is_voter);
-    let is_sole_voter = voters.clone().map(|member| member.id).eq([own]);
-    (term.0 >= TERM_GAP).then(|| (group.0, term.0, voters.map(|member| member.node.0).collect(), is_sole_voter))
-}
-
-/// This node's replicas whose terms have jumped.
+/// This node's replicas whose terms have jumped, and its verdicts on those of others.
 pub(crate) struct Takeovers {
-    /// Also for the replicas that are not open yet, or that have closed and may have left frames to send.
-    latest: Mutex<Vec<Takeover>>,
+    history: Mutex<LeaderHistory>,
+    /// The group, its recoveries and its leader for which a peer was refused. Its restart must not change that.
+    refused: Mutex<HashMap<Fingerprint, (u16, u64, u16)>>,
     pub node: OnceLock<Weak<Node>>,
     control: ControlSender,
     started_at: Instant,
@@ -58,32 +60,45 @@ impl Takeovers {
                 );
             }
             let record = RaftStore::peek_record(&host.fs()).ok()?;
-            takeover(group, record.hard_state.term, record.id, &stored_members(&*host).ok()?)
+            Some(Lineage::new(group.0, record.hard_state.term, record.id, &stored_members(&*host).ok()?))
         };
-        let root = dir.host().ok().map(|host| (GroupId::ROOT, host));
-        let at_start = stored_replicas(dir).unwrap_or_default().into_iter().chain(root).filter_map(read);
-        Takeovers { latest: Mutex::new(at_start.collect()), node: OnceLock::new(), control, started_at: Instant::now() }
+        let (root, started_at) = (dir.host().ok().map(|host| (GroupId::ROOT, host)), Instant::now());
+        let stored = stored_replicas(dir).unwrap_or_default().into_iter().chain(root).filter_map(read);
+        let history = Mutex::new(LeaderHistory::new(stored, started_at));
+        Takeovers { history, refused: Mutex::default(), node: OnceLock::new(), control, started_at }
     }
 
-    fn current(&self) -> Vec<Takeover> {
+    /// Returns the history, brought up to `now`. Each health check does that.
+    fn observe(&self, now: Instant) -> MutexGuard<'_, LeaderHistory> {
         let node = self.node.get().and_then(Weak::upgrade);
-        let mut all = self.latest.lock();
-        if let Some(node) = &node {
-            let open = node.groups.replicas();
-            all.retain(|(group, ..)| {
-                open.iter().all(|replica| replica.group.0 != *group) && node.groups.keeps_replica(GroupId(*group))
-            });
-            all.extend(open.iter().filter_map(|replica| {
-                let status = replica.raft.status();
-                takeover(replica.group, status.term, status.id, &status.members)
-            }));
+        let mut history = self.history.lock();
+        let Some(groups) = node.as_ref().map(|node| &node.groups) else { return history };
+        history.retain_replicas(|group| group == GroupId::ROOT.0 || groups.keeps_replica(GroupId(group)));
+        for replica in groups.replicas() {
+            let (group, status) = (replica.group.0, replica.raft.status());
+            history.note_open(Lineage::new(group, status.term, status.id, &status.members), now);
+            if let Some(leader) = crate::members::leader(&status) {
+                history.note_leader(group, status.term, leader.node.0, now);
+            }
         }
-        all.sort_by_key(|(group, _, voters, _)| (*group != GroupId::ROOT.0, voters.len()));
-        all.iter().take(NAMED_MAX).cloned().collect()
+        for (group, term, leader, age) in groups.reported_leaders() {
+            now.checked_sub(age).into_iter().for_each(|at| history.note_leader(group.0, term, leader.0, at));
+        }
+        history
+    }
+
+    fn current(&self) -> Vec<(Lineage, Instant)> {
+        let mut all = Vec::from_iter(self.observe(Instant::now()).recovered().map(|(it, at)| (it.clone(), at)));
+        all.sort_by_key(|(lineage, _)| (lineage.group != GroupId::ROOT.0, lineage.voters.len()));
+        all.truncate(NAMED_MAX);
+        all
     }
 
     pub fn add_to(&self, message: &mut Value) {
-        message["takeovers"] = json!(self.current());
+        let name = |(it, at): (Lineage, Instant)| -> Named {
+            (it.group, it.recoveries, it.voters, it.is_sole_voter, at.elapsed().as_millis() as u64)
+        };
+        message["recovered"] = json!(Vec::from_iter(self.current().into_iter().map(name)));
         message["running_ms"] = self.running_ms().into();
     }
 
@@ -91,77 +106,77 @@ impl Takeovers {
         self.started_at.elapsed().as_millis() as u64
     }
 
+    /// Objects to replicas that were recovered more often than this node's groups.
+    fn objection_to_later(&self, key: &Fingerprint, theirs: &[(Lineage, Duration)], node: &Node) -> Option<Refusal> {
+        let (now, patience) = (Instant::now(), PATIENCE_MIN.max(PATIENCE_FAILOVERS * node.failover));
+        let history = self.observe(now);
+        let (mut refused, mut waiting) = (self.refused.lock(), None);
+        for (lineage, age) in theirs.iter().filter(|(lineage, _)| history.is_behind(lineage)) {
+            let (group, recoveries) = (lineage.group, lineage.recoveries);
+            let earlier = refused.get(key).filter(|it| (it.0, it.1) == (group, recoveries));
+            match earlier.map_or_else(|| history.judge(lineage, *age, patience, now), |it| Verdict::Refuse(it.2)) {
+                Verdict::Follow => {}
+                Verdict::Wait => waiting = Some(GroupId(group)),
+                Verdict::Refuse(leader) => {
+                    refused.insert(*key, (group, recoveries, leader));
+                    let cause = format!("node {leader} has led it since the recovery");
+                    return Some(Refusal::Refused(format!("group {} {HAS_LEADER}: {cause}", GroupId(group))));
+                }
+            }
+        }
+        waiting.map(|group| Refusal::Wait(format!("group {group} has {patience:?} to elect a leader first")))
+    }
+
     /// Objects if both nodes are the only voter of a group, by recoveries of which neither knew the other.
-    fn objection_to_twin(&self, theirs: &[Takeover], their_running_ms: u64) -> Option<String> {
-        let (group, _, voters, _) = self.current().into_iter().find(|(group, term, voters, is_sole_voter)| {
-            // A node connects to itself while its root replica is listed twice.
-            let is_twin =
-                |it: &Takeover| it.3 && it.0 == *group && it.1 / TERM_GAP == term / TERM_GAP && it.2 != *voters;
-            *is_sole_voter && theirs.iter().any(is_twin)
-        })?;
+    fn objection_to_twin(&self, theirs: &[(Lineage, Duration)], their_running_ms: u64) -> Option<Refusal> {
+        let is_twin = |own: &Lineage| own.is_sole_voter && theirs.iter().any(|(theirs, _)| theirs.is_twin_of(own));
+        let (own, _) = self.current().into_iter().find(|(own, _)| is_twin(own))?;
         let verdict = if their_running_ms < self.running_ms() { HAS_LEADER } else { "was recovered twice" };
-        Some(format!("group {} {verdict}: node {} is its only voter too", GroupId(group), voters[0]))
+        let (group, voter) = (GroupId(own.group), own.voters[0]);
+        Some(Refusal::Refused(format!("group {group} {verdict}: node {voter} is its only voter too")))
     }
 
     /// Stops this node if the error is a peer's [`objection`] to a group with one voter. With more,
     /// both sides have a quorum, and only the operator can choose.
     pub fn stop_at(&self, error: &io::Error) {
-        let is_refused = |(group, _, voters, _): &Takeover| {
-            voters.len() == 1 && error.to_string().starts_with(&format!("group {} {HAS_LEADER}", GroupId(*group)))
+        let is_refused = |(own, _): &(Lineage, Instant)| {
+            own.voters.len() == 1
+                && error.to_string().starts_with(&format!("group {} {HAS_LEADER}", GroupId(own.group)))
         };
         if error.kind() == io::ErrorKind::PermissionDenied && self.current().iter().any(is_refused) {
             self.control.send(ControlEvent::NodeFailed(Error::invalid(format!(
                 "{error}, so this node must not overwrite it after `corering cluster alone`. Start this node with an empty \
-                 directory and `--join`. To keep its data instead, stop the other nodes, and start them one by one after it"
+                 directory and `--join`. To keep its data instead, stop the other nodes, start this one, and then start \
+                 each of them once the one before it is in sync"
             ))));
         }
     }
 }
 
-/// Whether a peer's replica threatens a group that has this term, leader and voters here.
-fn is_rival((_, their_term, their_voters, is_sole_voter): &Takeover, term: Term, leader: u16, voters: &[u16]) -> bool {
-    // The group was recovered on another node as well, and has gained voters there.
-    let is_late_twin = *is_sole_voter
-        && term.0 / TERM_GAP == their_term / TERM_GAP
-        && voters.len() > 1
-        && !voters.iter().any(|voter| their_voters.contains(voter));
-    // A follower of that peer still has the earlier voters, until it is rebuilt.
-    their_voters[..] != [leader] && (term.0 + TERM_GAP / 2 < *their_term || is_late_twin)
-}
-
-/// Why this node does not accept the sender of this message.
-pub(crate) fn objection(node: &Node, message: &Value) -> Option<String> {
-    let takeovers: Vec<Takeover> = serde_json::from_value(message["takeovers"].clone()).ok()?;
-    if takeovers.is_empty() {
-        return None;
-    }
-    let of_leader = node.groups.replicas().into_iter().find_map(|replica| {
-        let theirs = takeovers.iter().find(|(group, ..)| *group == replica.group.0)?;
+/// Objects if the group was recovered on another node as well, and has gained voters there.
+fn objection_to_late_twin(node: &Node, theirs: &[(Lineage, Duration)]) -> Option<Refusal> {
+    node.groups.replicas().into_iter().find_map(|replica| {
         let status = replica.raft.status();
         let leader = crate::members::leader(&status)?.node;
-        let voters = Vec::from_iter(status.members.iter().filter(|it| it.is_voter).map(|it| it.node.0));
-        is_rival(theirs, status.term, leader.0, &voters)
-            .then(|| format!("group {} {HAS_LEADER}: node {leader} leads it", replica.group))
-    });
-    of_leader.or_else(|| node.peers.takeovers.objection_to_twin(&takeovers, message["running_ms"].as_u64()?))
+        let own = Lineage::new(replica.group.0, status.term, status.id, &status.members);
+        // A follower of that peer still has the earlier voters, until it is rebuilt.
+        let is_twin = |theirs: &Lineage| theirs.is_twin_of(&own) && theirs.voters != [leader.0];
+        (own.voters.len() > 1 && theirs.iter().any(|(theirs, _)| is_twin(theirs)))
+            .then(|| Refusal::Refused(format!("group {} {HAS_LEADER}: node {leader} leads it", replica.group)))
+    })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_recovered_node_is_a_rival_only_of_a_group_that_works_without_it() {
-        let recovered = (0, TERM_GAP + 2, vec![4], true);
-        for (term, leader, voters, expected) in [
-            (2, 0, &[0, 1, 2][..], true),
-            (TERM_GAP + 2, 4, &[0, 1, 2], false),
-            (TERM_GAP + 2, 4, &[4], false),
-            (TERM_GAP + 3, 0, &[0, 1, 4], false),
-            (TERM_GAP + 2, 0, &[0, 1, 2], true),
-            (2 * TERM_GAP, 0, &[0, 1, 2], false),
-        ] {
-            assert_eq!(is_rival(&recovered, Term(term), leader, voters), expected, "{term}, {leader}, {voters:?}");
-        }
+/// Why this node does not accept the sender of this message, which has this key.
+pub(crate) fn objection(node: &Node, key: &Fingerprint, message: &Value) -> Option<Refusal> {
+    let named: Vec<Named> = serde_json::from_value(message["recovered"].clone()).ok()?;
+    let theirs = Vec::from_iter(named.into_iter().map(|(group, recoveries, voters, is_sole_voter, age_ms)| {
+        (Lineage { group, recoveries, voters, is_sole_voter }, Duration::from_millis(age_ms))
+    }));
+    if theirs.is_empty() {
+        return None;
     }
+    let takeovers = &node.peers.takeovers;
+    objection_to_late_twin(node, &theirs)
+        .or_else(|| takeovers.objection_to_twin(&theirs, message["running_ms"].as_u64()?))
+        .or_else(|| takeovers.objection_to_later(key, &theirs, node))
 }
