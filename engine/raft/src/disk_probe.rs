@@ -43,6 +43,9 @@ pub struct ProbeRequest(u64);
 struct ProbeState {
     /// When the first probe since the last successful one started, in monotonic nanoseconds.
     started_at: Option<u64>,
+    /// When that wait was last looked at, and whether it has been restarted after a pause.
+    seen_at: u64,
+    was_paused: bool,
     /// Why the last probe failed.
     error: Option<String>,
     has_new_failure: bool,
@@ -87,7 +90,9 @@ impl DiskProbe {
 
     pub(crate) fn begin(&self, now: u64) {
         let mut state = self.state.lock();
-        state.started_at.get_or_insert(now);
+        if state.started_at.is_none() {
+            (state.started_at, state.seen_at, state.was_paused) = (Some(now), now, false);
+        }
         state.begun += 1;
     }
 
@@ -120,9 +125,18 @@ impl DiskProbe {
         std::mem::take(&mut self.state.lock().has_new_failure)
     }
 
-    /// For how long probes have been hanging or failing, or zero.
+    /// For how long probes have been hanging or failing, or zero. Several threads ask many times a second,
+    /// so if none has, the process was paused, and the wait starts again. It does so once, so that it ends.
     pub(crate) fn waited_ns(&self, now: u64) -> u64 {
-        self.state.lock().started_at.map_or(0, |started_at| now.saturating_sub(started_at))
+        let mut state = self.state.lock();
+        let Some(started_at) = state.started_at else { return 0 };
+        let was_faulty = state.seen_at >= started_at + FAULTY_AFTER_NS;
+        if now >= state.seen_at + FAULTY_AFTER_NS && !was_faulty && !state.was_paused {
+            (state.started_at, state.seen_at, state.was_paused) = (Some(now), now, true);
+            return 0;
+        }
+        state.seen_at = state.seen_at.max(now);
+        now.saturating_sub(started_at)
     }
 
     pub(crate) fn is_faulty(&self, now: u64) -> bool {
@@ -173,6 +187,19 @@ fn create_unnamed(fs: &dyn Fs) -> io::Result<Arc<dyn File>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pause_of_the_process_is_no_fault_and_hides_none() {
+        for (asked_at_ms, expected) in [
+            ([100, 3_600, 4_600, 5_600], [false, false, false, true]),
+            ([1_000, 2_000, 9_000, 9_100], [false, true, true, true]),
+            ([3_000, 6_000, 9_000, 12_000], [false, true, true, true]),
+        ] {
+            let probe = DiskProbe::default();
+            probe.begin(0);
+            assert_eq!(asked_at_ms.map(|ms| probe.is_faulty(ms * 1_000_000)), expected, "{asked_at_ms:?}");
+        }
+    }
 
     #[test]
     fn a_request_is_answered_by_a_later_success_or_by_a_fault() {
