@@ -32,6 +32,12 @@ pub fn superseded_voters(members: &[Member]) -> impl Iterator<Item = &Member> {
     members.iter().filter(|old| old.is_voter && members.iter().any(|new| new.node == old.node && !new.is_voter))
 }
 
+/// What a silent replica last showed of its disk or its link is out of date.
+fn responsive_among<'a>(status: &'a RaftStatus, ids: &'a [ReplicaId]) -> impl Iterator<Item = &'a Member> + Clone {
+    let is_silent = |id| status.since_last_contact.iter().any(|it| it.0 == id && it.1 > UNRESPONSIVE_AFTER);
+    status.members.iter().filter(move |it| ids.contains(&it.id) && !is_silent(it.id))
+}
+
 impl LocalReplica {
     /// The replicas on which the group cannot rely; a follower knows only of damage, and of its own disk.
     /// Must be called regularly.
@@ -94,15 +100,14 @@ impl Groups {
     /// The running nodes whose disks are faulty. Only the root group's leader knows of others than itself.
     pub fn nodes_with_faulty_disks(&self) -> Vec<NodeId> {
         let (status, faulty) = (self.root.raft.status(), self.root.raft.faulty_disks());
-        let is_silent = |id| status.since_last_contact.iter().any(|it| it.0 == id && it.1 > UNRESPONSIVE_AFTER);
-        status.members.iter().filter(|it| faulty.contains(&it.id) && !is_silent(it.id)).map(|it| it.node).collect()
+        responsive_among(&status, &faulty).map(|it| it.node).collect()
     }
 
     /// The nodes that are too far from the root group's leader to keep it in office. Only that leader knows
     /// them. None if it needs them for its quorum already: it may itself be the distant one.
     pub fn distant_nodes(&self) -> Vec<NodeId> {
         let (status, ids) = (self.root.raft.status(), self.root.raft.distant_replicas());
-        let distant = status.members.iter().filter(|it| ids.contains(&it.id));
+        let distant = responsive_among(&status, &ids);
         let voters = status.members.iter().filter(|it| it.is_voter).count();
         let is_minority = 2 * distant.clone().filter(|it| it.is_voter).count() < voters;
         distant.filter(|_| is_minority).map(|it| it.node).collect()

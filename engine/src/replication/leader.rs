@@ -261,13 +261,13 @@ async fn run_read_index(context: Rc<LeaderContext>) {
 /// edits once all members can redo them. Tells the shards whether another voter is intact.
 async fn run_membership(context: Rc<LeaderContext>, voting: VoterPolicy) {
     let LeaderContext { group, term, executor, monitor, .. } = &*context;
-    let (mut commit_index, mut faults) = (LogIndex(u64::MAX), membership::DiskFaults::default());
+    let (mut commit_index, mut faults) = (LogIndex(u64::MAX), membership::Faults::default());
     loop {
         let mut status = group.status();
         if status.term != *term || status.leader != Some(status.id) {
             return;
         }
-        faults.add_to(&mut status, &group.faulty_disks(), MEMBERSHIP_INTERVAL);
+        faults.add_to(&mut status, &[group.faulty_disks(), group.distant_replicas()].concat(), MEMBERSHIP_INTERVAL);
         let unfit = monitor.as_ref().map(|monitor| monitor.unfit_to_vote(&status)).unwrap_or_default();
         let is_caught_up = |id| {
             !unfit.contains(&id)

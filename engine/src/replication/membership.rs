@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use corering_raft::{Member, Members, RaftStatus, ReplicaId};
 
-/// A voter that has been unreachable for this long, or whose disk has been faulty, is replaced by a learner.
+/// A voter that has been unreachable for this long, distant, or with a faulty disk, is replaced by a learner.
 const LOST_AFTER: Duration = Duration::from_secs(600);
 
 /// How the leader chooses voters.
@@ -28,11 +28,11 @@ impl Default for VoterPolicy {
     }
 }
 
-/// For how long one leader has seen replicas with faulty disks.
+/// For how long one leader has seen replicas that are distant or have faulty disks.
 #[derive(Default)]
-pub(super) struct DiskFaults(BTreeMap<ReplicaId, Duration>);
+pub(super) struct Faults(BTreeMap<ReplicaId, Duration>);
 
-impl DiskFaults {
+impl Faults {
     /// Makes a fault count as silence in `status`. `elapsed` is the time since the last call.
     pub fn add_to(&mut self, status: &mut RaftStatus, faulty: &[ReplicaId], elapsed: Duration) {
         self.0 = faulty.iter().map(|id| (*id, self.0.get(id).map_or(Duration::ZERO, |time| *time + elapsed))).collect();
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_voter_is_replaced_once_its_disk_has_hung_for_long_without_a_break() {
-        let (replicas, mut faults) = ([(1, 1), (2, 2), (3, 3), (4, 4)], DiskFaults::default());
+        let (replicas, mut faults) = ([(1, 1), (2, 2), (3, 3), (4, 4)], Faults::default());
         let next = [true, true, false, true, true, true].map(|is_faulty| {
             let mut status = status_of(members(&replicas, &[1, 2, 3]), vec![(ReplicaId(3), Duration::ZERO)]);
             faults.add_to(&mut status, is_faulty.then_some(ReplicaId(3)).as_slice(), LOST_AFTER / 2);
