@@ -31,6 +31,8 @@ struct State {
     error: Option<io::Error>,
     awaits_read: bool,
     is_fault_logged: bool,
+    /// The time of the last [`DiskCheck::tick`].
+    ticked_at: Option<Instant>,
 }
 
 impl State {
@@ -86,6 +88,14 @@ impl DiskCheck {
         self.0.lock().is_faulty()
     }
 
+    /// A long gap between two calls means that the process was paused, so a check in progress gets its time again.
+    pub fn tick(&self, now: Instant) {
+        let mut state = self.0.lock();
+        if state.ticked_at.replace(now).is_some_and(|last| now - last >= FAULTY_AFTER) && !state.is_fault_logged {
+            state.started_at = state.started_at.map(|_| now);
+        }
+    }
+
     /// Logs the start and the end of a fault.
     pub fn log_change(&self) {
         let mut state = self.0.lock();
@@ -115,4 +125,20 @@ fn create_and_write(dir: &Path, first: &mut Option<File>) -> io::Result<()> {
 fn check_writable(dir: &Path) -> io::Result<()> {
     let checked = rustix::fs::access(dir, rustix::fs::Access::WRITE_OK);
     checked.map_err(|error| io::Error::new(error.kind(), format!("{error}: {}", dir.display())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_check_that_was_paused_with_the_process_is_no_fault() {
+        let now = Instant::now();
+        for (last_tick, is_faulty) in [(now, true), (now - FAULTY_AFTER, false)] {
+            let state = State { started_at: Some(now - FAULTY_AFTER), ticked_at: Some(last_tick), ..State::default() };
+            let check = DiskCheck(Mutex::new(state));
+            check.tick(now);
+            assert_eq!(check.is_faulty(), is_faulty);
+        }
+    }
 }

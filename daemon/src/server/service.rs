@@ -139,6 +139,7 @@ impl Service {
                 Err(_) => {
                     let now = Instant::now();
                     shared.stats.sample(now);
+                    self.disk.iter().for_each(|disk| disk.tick(now));
                     if self.disk.as_ref().is_some_and(|disk| disk.is_faulty()) {
                         super::blocked_clients::disconnect_caches(shared);
                     }
