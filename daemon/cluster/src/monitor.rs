@@ -129,6 +129,7 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
             // This notes where the log ends, by which a later report judges the replicas.
             monitor.node.root.unready(&status);
             monitor.node.on_monitor_tick.get().inspect(|handle| handle(&monitor.node));
+            monitor.node.peers.takeovers.tick();
             monitor.start_checks(&status);
             monitor.log_members(&status);
             monitor.log_problems(&status);

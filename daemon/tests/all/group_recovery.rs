@@ -58,6 +58,12 @@ fn a_voter_that_meets_the_recovered_node_first_waits_for_the_rest_of_its_quorum(
         for node in 0..2 {
             until("it has the write", || text(&Client::connect(cluster.port(node)).cmd("MGET a b")) == "new new");
         }
+        if groups == "8192" {
+            assert!(log.contains("(here groups/08192)"), "{log}");
+            std::fs::remove_dir_all(cluster.dir(2).join("groups/08192")).unwrap();
+            cluster.start(2, &[]);
+            await_status(&cluster, "1 of 3 voters can fail");
+        }
     }
 }
 

@@ -48,12 +48,13 @@ pub(super) enum Verdict {
 
 struct OwnReplica {
     lineage: Lineage,
-    /// When it was first seen open with that number of recoveries. `None`: it is only stored.
+    /// Since when this process has had it with that number of recoveries.
+    since: Instant,
+    /// When it was first seen open with that number. `None`: it is only stored.
     opened_at: Option<Instant>,
 }
 
 pub(super) struct LeaderHistory {
-    started_at: Instant,
     /// Also those that are not open yet, or that have closed and may have left frames to send.
     replicas: BTreeMap<u16, OwnReplica>,
     /// By group and number of recoveries: the last leader, and when it was last known to lead.
@@ -62,14 +63,14 @@ pub(super) struct LeaderHistory {
 
 impl LeaderHistory {
     pub fn new(stored: impl Iterator<Item = Lineage>, now: Instant) -> LeaderHistory {
-        let replicas = stored.map(|lineage| (lineage.group, OwnReplica { lineage, opened_at: None })).collect();
-        LeaderHistory { started_at: now, replicas, leaders: BTreeMap::new() }
+        let replicas = stored.map(|lineage| (lineage.group, OwnReplica { lineage, since: now, opened_at: None }));
+        LeaderHistory { replicas: replicas.collect(), leaders: BTreeMap::new() }
     }
 
     pub fn note_open(&mut self, lineage: Lineage, now: Instant) {
         let before = self.replicas.get(&lineage.group).filter(|own| own.lineage.recoveries == lineage.recoveries);
-        let opened_at = before.and_then(|own| own.opened_at).or(Some(now));
-        self.replicas.insert(lineage.group, OwnReplica { lineage, opened_at });
+        let (since, opened_at) = before.map_or((now, None), |own| (own.since, own.opened_at));
+        self.replicas.insert(lineage.group, OwnReplica { lineage, since, opened_at: opened_at.or(Some(now)) });
     }
 
     pub fn retain_replicas(&mut self, is_kept: impl Fn(u16) -> bool) {
@@ -84,7 +85,7 @@ impl LeaderHistory {
     /// The replicas whose terms have jumped, each with a time by which that had happened.
     pub fn recovered(&self) -> impl Iterator<Item = (&Lineage, Instant)> {
         let recovered = self.replicas.values().filter(|own| own.lineage.recoveries > 0);
-        recovered.map(|own| (&own.lineage, own.opened_at.unwrap_or(self.started_at)))
+        recovered.map(|own| (&own.lineage, own.since))
     }
 
     /// Whether this node has yet to follow that recovery. Without a replica there is nothing to overwrite, so
@@ -105,7 +106,7 @@ impl LeaderHistory {
         if let Some((leader, _)) = last.filter(|(_, at)| now.duration_since(*at) <= age) {
             return Verdict::Refuse(leader);
         }
-        let searches_since = last.map(|(_, at)| at).max(own.map(|own| own.opened_at.unwrap_or(self.started_at)));
+        let searches_since = last.map(|(_, at)| at).max(own.map(|own| own.opened_at.unwrap_or(own.since)));
         if searches_since.is_some_and(|at| now.duration_since(at) < patience) { Verdict::Wait } else { Verdict::Follow }
     }
 }
@@ -124,6 +125,17 @@ mod tests {
             let other = Lineage { group: 0, recoveries, voters: voters.to_vec(), is_sole_voter: false };
             assert_eq!(recovered.is_twin_of(&other), expected, "{other:?}");
         }
+    }
+
+    #[test]
+    fn a_stored_recovery_dates_from_the_start_and_a_later_one_from_when_it_was_seen() {
+        let lineage = |group, recoveries| Lineage { group, recoveries, voters: vec![2], is_sole_voter: true };
+        let [start, later, last] = [0, 30, 60].map(|seconds| Instant::now() + Duration::from_secs(seconds));
+        let mut history = LeaderHistory::new([lineage(0, 1), lineage(1, 0), lineage(2, 0)].into_iter(), start);
+        for now in [later, last] {
+            [lineage(0, 1), lineage(1, 1), lineage(2, 0)].into_iter().for_each(|open| history.note_open(open, now));
+        }
+        assert_eq!(Vec::from_iter(history.recovered().map(|(it, since)| (it.group, since))), [(0, start), (1, later)]);
     }
 
     #[test]

@@ -42,8 +42,8 @@ type Named = (u16, u64, Vec<u16>, bool, u64);
 /// This node's replicas whose terms have jumped, and its verdicts on those of others.
 pub(crate) struct Takeovers {
     history: Mutex<LeaderHistory>,
-    /// The group, its recoveries and its leader for which a peer was refused. Its restart must not change that.
-    refused: Mutex<HashMap<Fingerprint, (u16, u64, u16)>>,
+    /// By peer, group and recoveries: the leader for which it was refused. The peer's restart must not change that.
+    refused: Mutex<HashMap<(Fingerprint, u16, u64), u16>>,
     pub node: OnceLock<Weak<Node>>,
     control: ControlSender,
     started_at: Instant,
@@ -68,7 +68,12 @@ impl Takeovers {
         Takeovers { history, refused: Mutex::default(), node: OnceLock::new(), control, started_at }
     }
 
-    /// Returns the history, brought up to `now`. Each health check does that.
+    /// Must be called regularly.
+    pub fn tick(&self) {
+        drop(self.observe(Instant::now()));
+    }
+
+    /// Returns the history, brought up to `now`.
     fn observe(&self, now: Instant) -> MutexGuard<'_, LeaderHistory> {
         let node = self.node.get().and_then(Weak::upgrade);
         let mut history = self.history.lock();
@@ -110,21 +115,26 @@ impl Takeovers {
     fn objection_to_later(&self, key: &Fingerprint, theirs: &[(Lineage, Duration)], node: &Node) -> Option<Refusal> {
         let (now, patience) = (Instant::now(), PATIENCE_MIN.max(PATIENCE_FAILOVERS * node.failover));
         let history = self.observe(now);
-        let (mut refused, mut waiting) = (self.refused.lock(), None);
+        let (mut refused, mut working, mut waiting) = (self.refused.lock(), Vec::new(), None);
         for (lineage, age) in theirs.iter().filter(|(lineage, _)| history.is_behind(lineage)) {
-            let (group, recoveries) = (lineage.group, lineage.recoveries);
-            let earlier = refused.get(key).filter(|it| (it.0, it.1) == (group, recoveries));
-            match earlier.map_or_else(|| history.judge(lineage, *age, patience, now), |it| Verdict::Refuse(it.2)) {
+            let (group, id) = (GroupId(lineage.group), (*key, lineage.group, lineage.recoveries));
+            let earlier = refused.get(&id).copied().map(Verdict::Refuse);
+            match earlier.unwrap_or_else(|| history.judge(lineage, *age, patience, now)) {
                 Verdict::Follow => {}
-                Verdict::Wait => waiting = Some(GroupId(group)),
-                Verdict::Refuse(leader) => {
-                    refused.insert(*key, (group, recoveries, leader));
-                    let cause = format!("node {leader} has led it since the recovery");
-                    return Some(Refusal::Refused(format!("group {} {HAS_LEADER}: {cause}", GroupId(group))));
-                }
+                Verdict::Wait => waiting = Some(group),
+                Verdict::Refuse(leader) => working.push((group, *refused.entry(id).or_insert(leader))),
             }
         }
-        waiting.map(|group| Refusal::Wait(format!("group {group} has {patience:?} to elect a leader first")))
+        let Some(((group, leader), others)) = working.split_first() else {
+            return waiting
+                .map(|group| Refusal::Wait(format!("group {group} has {patience:?} to elect a leader first")));
+        };
+        let mut objection = format!("group {group} {HAS_LEADER}: node {leader} has led it since the recovery");
+        if !others.is_empty() {
+            let others = Vec::from_iter(others.iter().map(|(group, _)| group.to_string()));
+            objection += &format!(" (these groups work too: {})", others.join(", "));
+        }
+        Some(Refusal::Refused(objection))
     }
 
     /// Objects if both nodes are the only voter of a group, by recoveries of which neither knew the other.
@@ -143,13 +153,22 @@ impl Takeovers {
             own.voters.len() == 1
                 && error.to_string().starts_with(&format!("group {} {HAS_LEADER}", GroupId(own.group)))
         };
-        if error.kind() == io::ErrorKind::PermissionDenied && self.current().iter().any(is_refused) {
-            self.control.send(ControlEvent::NodeFailed(Error::invalid(format!(
-                "{error}, so this node must not overwrite it after `corering cluster alone`. Start this node with an empty \
-                 directory and `--join`. To keep its data instead, stop the other nodes, start this one, and then start \
-                 each of them once the one before it is in sync"
-            ))));
-        }
+        let recovered = if error.kind() == io::ErrorKind::PermissionDenied { self.current() } else { return };
+        let Some(group) = recovered.iter().find(|it| is_refused(it)).map(|(own, _)| GroupId(own.group)) else { return };
+        // This node may have the last replica of other groups.
+        let remedy = if group.is_root() {
+            "Unless a data group has lost its quorum, start this node with an empty directory and `--join`".to_owned()
+        } else {
+            format!(
+                "Delete this node's replica of each group that works (here {}), and start it again",
+                group.dir().display()
+            )
+        };
+        self.control.send(ControlEvent::NodeFailed(Error::invalid(format!(
+            "{error}, so this node must not overwrite it after `corering cluster alone`. {remedy}. To overwrite the \
+             others' replicas instead, stop their nodes, start this one, and then start each of them once the one before \
+             it is in sync"
+        ))));
     }
 }
 
