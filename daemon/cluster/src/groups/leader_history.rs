@@ -1,13 +1,17 @@
 //! What this process has seen of each group, and whether it may therefore follow a recovered replica. No I/O.
 //!
 //! Guards: a short loss of a leader, or a restart, does not count as a lost quorum. A group that has had
-//! a leader since the recovery has not lost its quorum.
+//! a leader since the recovery is not overwritten. Only a leader that outlasts the meeting stops the
+//! recovered node, because a machine that was frozen wakes up with beliefs and frames from the past.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use corering_engine::raft::{Member, ReplicaId, Term};
 use corering_engine::replication::TERM_GAP;
+
+/// A longer gap between two observations means that the process was paused.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// A replica, as far as recoveries concern it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,8 +46,17 @@ pub(super) enum Verdict {
     Follow,
     /// The group may yet elect a leader.
     Wait,
-    /// This node has led the group.
+    /// This node seems to have led the group since the recovery.
+    Hold(u16),
+    /// This node has led the group well after the meeting.
     Refuse(u16),
+}
+
+/// When a peer first named a recovered replica, and for how long it had known it then.
+#[derive(Clone, Copy)]
+pub(super) struct Meeting {
+    pub at: Instant,
+    pub age: Duration,
 }
 
 struct OwnReplica {
@@ -55,6 +68,11 @@ struct OwnReplica {
 }
 
 pub(super) struct LeaderHistory {
+    /// How long a group gets to find a leader. Within half of it, a follower has forgotten a dead one.
+    pub patience: Duration,
+    observed_at: Instant,
+    /// The end of the last pause of this process.
+    resumed_at: Option<Instant>,
     /// Also those that are not open yet, or that have closed and may have left frames to send.
     replicas: BTreeMap<u16, OwnReplica>,
     /// By group and number of recoveries: the last leader, and when it was last known to lead.
@@ -62,9 +80,18 @@ pub(super) struct LeaderHistory {
 }
 
 impl LeaderHistory {
-    pub fn new(stored: impl Iterator<Item = Lineage>, now: Instant) -> LeaderHistory {
+    pub fn new(stored: impl Iterator<Item = Lineage>, patience: Duration, now: Instant) -> LeaderHistory {
         let replicas = stored.map(|lineage| (lineage.group, OwnReplica { lineage, since: now, opened_at: None }));
-        LeaderHistory { replicas: replicas.collect(), leaders: BTreeMap::new() }
+        let (replicas, leaders) = (replicas.collect(), BTreeMap::new());
+        LeaderHistory { patience, observed_at: now, resumed_at: None, replicas, leaders }
+    }
+
+    /// Precedes the other notes of each observation.
+    pub fn note_time(&mut self, now: Instant) {
+        if now.duration_since(self.observed_at) > PAUSE_MIN {
+            self.resumed_at = Some(now);
+        }
+        self.observed_at = self.observed_at.max(now);
     }
 
     pub fn note_open(&mut self, lineage: Lineage, now: Instant) {
@@ -78,6 +105,9 @@ impl LeaderHistory {
     }
 
     pub fn note_leader(&mut self, group: u16, term: Term, node: u16, at: Instant) {
+        if self.resumed_at.is_some_and(|resumed_at| at < resumed_at + self.patience / 2) {
+            return;
+        }
         let last = self.leaders.entry((group, term.0 / TERM_GAP)).or_insert((node, at));
         *last = if at >= last.1 { (node, at) } else { *last };
     }
@@ -95,26 +125,30 @@ impl LeaderHistory {
         own.map_or(theirs.voters.len() == 1, |own| own.lineage.recoveries < theirs.recoveries)
     }
 
-    /// `theirs` was recovered at least `age` ago. A group gets `patience` to find a leader.
-    pub fn judge(&self, theirs: &Lineage, age: Duration, patience: Duration, now: Instant) -> Verdict {
+    pub fn judge(&self, theirs: &Lineage, meeting: Meeting, now: Instant) -> Verdict {
         if !self.is_behind(theirs) {
             return Verdict::Follow;
         }
         let own = self.replicas.get(&theirs.group);
         let earlier = self.leaders.range((theirs.group, 0)..(theirs.group, theirs.recoveries));
         let last = earlier.map(|(_, leader)| *leader).max_by_key(|(_, at)| *at);
-        if let Some((leader, _)) = last.filter(|(_, at)| now.duration_since(*at) <= age) {
-            return Verdict::Refuse(leader);
+        let opened_at = own.map(|own| own.opened_at.unwrap_or(own.since));
+        let searches_since = last.map(|(_, at)| at).max(opened_at).max(self.resumed_at);
+        match last {
+            Some((leader, at)) if at >= meeting.at + self.patience / 2 => Verdict::Refuse(leader),
+            Some((leader, at)) if meeting.at.duration_since(at) <= meeting.age => Verdict::Hold(leader),
+            _ if searches_since.is_some_and(|at| now.duration_since(at) < self.patience) => Verdict::Wait,
+            _ => Verdict::Follow,
         }
-        let searches_since = last.map(|(_, at)| at).max(own.map(|own| own.opened_at.unwrap_or(own.since)));
-        if searches_since.is_some_and(|at| now.duration_since(at) < patience) { Verdict::Wait } else { Verdict::Follow }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::{Follow, Refuse, Wait};
+    use super::Verdict::{Follow, Hold, Refuse, Wait};
     use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(5);
 
     #[test]
     fn a_sole_voter_is_a_twin_only_of_a_group_that_was_recovered_as_often_without_it() {
@@ -131,7 +165,8 @@ mod tests {
     fn a_stored_recovery_dates_from_the_start_and_a_later_one_from_when_it_was_seen() {
         let lineage = |group, recoveries| Lineage { group, recoveries, voters: vec![2], is_sole_voter: true };
         let [start, later, last] = [0, 30, 60].map(|seconds| Instant::now() + Duration::from_secs(seconds));
-        let mut history = LeaderHistory::new([lineage(0, 1), lineage(1, 0), lineage(2, 0)].into_iter(), start);
+        let mut history =
+            LeaderHistory::new([lineage(0, 1), lineage(1, 0), lineage(2, 0)].into_iter(), PATIENCE, start);
         for now in [later, last] {
             [lineage(0, 1), lineage(1, 1), lineage(2, 0)].into_iter().for_each(|open| history.note_open(open, now));
         }
@@ -140,41 +175,52 @@ mod tests {
 
     #[test]
     fn a_recovered_replica_is_followed_only_if_the_group_has_long_had_no_leader() {
-        let lineage = |recoveries, voters: &[u16]| Lineage {
-            group: 0,
-            recoveries,
-            voters: voters.to_vec(),
-            is_sole_voter: false,
-        };
-        // In seconds since the start: the own replica's recoveries and opening, the last leader, the
-        // recovery, and the meeting.
-        for (case, own, led_at, voters, recovered_at, now, expected) in [
-            ("it works", Some((0, Some(0))), Some(60), &[2][..], 60, 60, Refuse(1)),
-            ("a long pause", Some((0, Some(0))), Some(30), &[2], 20, 60, Refuse(1)),
-            ("both have a quorum", Some((0, Some(0))), Some(60), &[2, 3, 4], 20, 60, Refuse(1)),
-            ("a pause from before the recovery", Some((0, Some(0))), Some(57), &[2], 58, 60, Wait),
-            ("it is lost", Some((0, Some(0))), Some(50), &[2], 58, 60, Follow),
-            ("it has yet to open", Some((0, None)), None, &[2], 0, 1, Wait),
-            ("it has opened slowly", Some((0, Some(58))), None, &[2], 0, 60, Wait),
-            ("it cannot open", Some((0, None)), None, &[2], 0, 60, Follow),
-            ("it is lost after a restart", Some((0, Some(0))), None, &[2], 0, 5, Follow),
-            ("it follows already", Some((1, Some(59))), Some(60), &[2], 20, 60, Follow),
-            ("no replica, and it works", None, Some(59), &[2], 20, 60, Refuse(1)),
-            ("no replica, and a report is due", None, Some(59), &[2], 60, 60, Wait),
-            ("no replica, after a restart", None, None, &[2], 0, 0, Follow),
-            ("no replica, and both have a quorum", None, Some(60), &[2, 3, 4], 20, 60, Follow),
+        let (sole, three): (&[u16], &[u16]) = (&[2], &[2, 3, 4]);
+        // In seconds since the start: the own replica's recoveries and opening, the last belief in a leader, a
+        // pause of this process, and the times of the recovery, the meeting and the verdict.
+        for (case, own, led_at, paused, voters, [recovered_at, met_at, now], expected) in [
+            ("it works", Some((0, Some(0))), Some(63), 0..0, sole, [60, 60, 63], Refuse(1)),
+            ("it has worked", Some((0, Some(0))), Some(63), 0..0, sole, [60, 60, 90], Refuse(1)),
+            ("it seems to work", Some((0, Some(0))), Some(62), 0..0, sole, [60, 60, 62], Hold(1)),
+            ("a long outage, or a stopped clock", Some((0, Some(0))), Some(30), 0..0, sole, [20, 60, 90], Hold(1)),
+            ("both have a quorum", Some((0, Some(0))), Some(63), 0..0, three, [20, 60, 63], Refuse(1)),
+            ("an outage from before the recovery", Some((0, Some(0))), Some(57), 0..0, sole, [58, 60, 60], Wait),
+            ("it is lost", Some((0, Some(0))), Some(50), 0..0, sole, [58, 60, 60], Follow),
+            ("it has just woken up", Some((0, Some(0))), Some(61), 10..60, sole, [20, 60, 64], Wait),
+            ("it was lost during the pause", Some((0, Some(0))), Some(61), 10..60, sole, [20, 60, 65], Follow),
+            ("it works after the pause", Some((0, Some(0))), Some(63), 10..60, sole, [20, 60, 63], Refuse(1)),
+            ("it has yet to open", Some((0, None)), None, 0..0, sole, [0, 1, 1], Wait),
+            ("it has opened slowly", Some((0, Some(58))), None, 0..0, sole, [0, 60, 60], Wait),
+            ("it cannot open", Some((0, None)), None, 0..0, sole, [0, 60, 60], Follow),
+            ("it is lost after a restart", Some((0, Some(0))), None, 0..0, sole, [0, 0, 5], Follow),
+            ("it follows already", Some((1, Some(59))), Some(60), 0..0, sole, [20, 50, 60], Follow),
+            ("no replica, and it works", None, Some(63), 0..0, sole, [20, 60, 63], Refuse(1)),
+            ("no replica, and a report is due", None, Some(59), 0..0, sole, [60, 60, 60], Wait),
+            ("no replica, after a restart", None, None, 0..0, sole, [0, 0, 0], Follow),
+            ("no replica, and both have a quorum", None, Some(63), 0..0, three, [20, 60, 63], Follow),
         ] {
             let start = Instant::now();
             let at = |seconds| start + Duration::from_secs(seconds);
+            let lineage = |recoveries, voters: &[u16]| Lineage {
+                group: 0,
+                recoveries,
+                voters: voters.to_vec(),
+                is_sole_voter: false,
+            };
             let stored = own.map(|(recoveries, _)| lineage(recoveries, &[0, 1, 2]));
-            let mut history = LeaderHistory::new(stored.clone().into_iter(), start);
-            if let (Some(stored), Some((_, Some(opened_at)))) = (stored, own) {
-                [opened_at, now].into_iter().for_each(|time| history.note_open(stored.clone(), at(time)));
+            let mut history = LeaderHistory::new(stored.clone().into_iter(), PATIENCE, start);
+            for time in (0..=now).filter(|time| !paused.contains(time)) {
+                history.note_time(at(time));
+                if own.is_some_and(|(_, opened_at)| opened_at.is_some_and(|opened_at| opened_at <= time)) {
+                    history.note_open(stored.clone().unwrap(), at(time));
+                }
+                if led_at.is_some_and(|led_at| time <= led_at) {
+                    history.note_leader(0, Term(3), 1, at(time));
+                }
+                history.note_leader(0, Term(TERM_GAP + 3), 2, at(time));
             }
-            led_at.into_iter().for_each(|time| history.note_leader(0, Term(3), 1, at(time)));
-            history.note_leader(0, Term(TERM_GAP + 3), 2, at(now));
-            let (age, patience) = (at(now) - at(recovered_at), Duration::from_secs(5));
-            assert_eq!(history.judge(&lineage(1, voters), age, patience, at(now)), expected, "{case}");
+            let meeting = Meeting { at: at(met_at), age: at(met_at) - at(recovered_at) };
+            assert_eq!(history.judge(&lineage(1, voters), meeting, at(now)), expected, "{case}");
         }
     }
 }

@@ -20,7 +20,7 @@ use corering_groups::GroupId;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
-use super::leader_history::{LeaderHistory, Lineage, Verdict};
+use super::leader_history::{LeaderHistory, Lineage, Meeting, Verdict};
 use super::recovery::stored_replicas;
 use super::survey::stored_members;
 use crate::control::{ControlEvent, ControlSender};
@@ -42,8 +42,8 @@ type Named = (u16, u64, Vec<u16>, bool, u64);
 /// This node's replicas whose terms have jumped, and its verdicts on those of others.
 pub(crate) struct Takeovers {
     history: Mutex<LeaderHistory>,
-    /// By peer, group and recoveries: the leader for which it was refused. The peer's restart must not change that.
-    refused: Mutex<HashMap<(Fingerprint, u16, u64), u16>>,
+    /// By peer, group and recoveries. Only the first counts, so that the peer's restart changes no verdict.
+    meetings: Mutex<HashMap<(Fingerprint, u16, u64), Meeting>>,
     pub node: OnceLock<Weak<Node>>,
     control: ControlSender,
     started_at: Instant,
@@ -51,7 +51,7 @@ pub(crate) struct Takeovers {
 
 impl Takeovers {
     /// A replica that cannot be read is left out: it does not vote.
-    pub fn read(dir: &NodeDir, control: ControlSender) -> Takeovers {
+    pub fn read(dir: &NodeDir, failover: Duration, control: ControlSender) -> Takeovers {
         let read = |(group, host): (GroupId, Arc<dyn Host>)| {
             if is_half_done(&*host, &host.fs().root()).unwrap_or(false) {
                 tracing::error!(
@@ -64,8 +64,9 @@ impl Takeovers {
         };
         let (root, started_at) = (dir.host().ok().map(|host| (GroupId::ROOT, host)), Instant::now());
         let stored = stored_replicas(dir).unwrap_or_default().into_iter().chain(root).filter_map(read);
-        let history = Mutex::new(LeaderHistory::new(stored, started_at));
-        Takeovers { history, refused: Mutex::default(), node: OnceLock::new(), control, started_at }
+        let patience = PATIENCE_MIN.max(PATIENCE_FAILOVERS * failover);
+        let history = Mutex::new(LeaderHistory::new(stored, patience, started_at));
+        Takeovers { history, meetings: Mutex::default(), node: OnceLock::new(), control, started_at }
     }
 
     /// Must be called regularly.
@@ -77,6 +78,7 @@ impl Takeovers {
     fn observe(&self, now: Instant) -> MutexGuard<'_, LeaderHistory> {
         let node = self.node.get().and_then(Weak::upgrade);
         let mut history = self.history.lock();
+        history.note_time(now);
         let Some(groups) = node.as_ref().map(|node| &node.groups) else { return history };
         history.retain_replicas(|group| group == GroupId::ROOT.0 || groups.keeps_replica(GroupId(group)));
         for replica in groups.replicas() {
@@ -112,23 +114,29 @@ impl Takeovers {
     }
 
     /// Objects to replicas that were recovered more often than this node's groups.
-    fn objection_to_later(&self, key: &Fingerprint, theirs: &[(Lineage, Duration)], node: &Node) -> Option<Refusal> {
-        let (now, patience) = (Instant::now(), PATIENCE_MIN.max(PATIENCE_FAILOVERS * node.failover));
+    fn objection_to_later(&self, key: &Fingerprint, theirs: &[(Lineage, Duration)]) -> Option<Refusal> {
+        let now = Instant::now();
         let history = self.observe(now);
-        let (mut refused, mut working, mut waiting) = (self.refused.lock(), Vec::new(), None);
+        let (mut meetings, mut working, mut waiting) = (self.meetings.lock(), Vec::new(), None);
         for (lineage, age) in theirs.iter().filter(|(lineage, _)| history.is_behind(lineage)) {
             let (group, id) = (GroupId(lineage.group), (*key, lineage.group, lineage.recoveries));
-            let earlier = refused.get(&id).copied().map(Verdict::Refuse);
-            match earlier.unwrap_or_else(|| history.judge(lineage, *age, patience, now)) {
+            match history.judge(lineage, *meetings.entry(id).or_insert(Meeting { at: now, age: *age }), now) {
                 Verdict::Follow => {}
-                Verdict::Wait => waiting = Some(group),
-                Verdict::Refuse(leader) => working.push((group, *refused.entry(id).or_insert(leader))),
+                Verdict::Wait => {
+                    waiting.get_or_insert_with(|| {
+                        format!("group {group} has {:?} to elect a leader first", history.patience)
+                    });
+                }
+                Verdict::Hold(leader) => {
+                    waiting = Some(format!(
+                        "group {group} may still work: node {leader} seems to have led it since the recovery. If its \
+                         quorum is lost for certain, restart the node that objects"
+                    ));
+                }
+                Verdict::Refuse(leader) => working.push((group, leader)),
             }
         }
-        let Some(((group, leader), others)) = working.split_first() else {
-            return waiting
-                .map(|group| Refusal::Wait(format!("group {group} has {patience:?} to elect a leader first")));
-        };
+        let Some(((group, leader), others)) = working.split_first() else { return waiting.map(Refusal::Wait) };
         let mut objection = format!("group {group} {HAS_LEADER}: node {leader} has led it since the recovery");
         if !others.is_empty() {
             let others = Vec::from_iter(others.iter().map(|(group, _)| group.to_string()));
@@ -197,5 +205,5 @@ pub(crate) fn objection(node: &Node, key: &Fingerprint, message: &Value) -> Opti
     let takeovers = &node.peers.takeovers;
     objection_to_late_twin(node, &theirs)
         .or_else(|| takeovers.objection_to_twin(&theirs, message["running_ms"].as_u64()?))
-        .or_else(|| takeovers.objection_to_later(key, &theirs, node))
+        .or_else(|| takeovers.objection_to_later(key, &theirs))
 }
