@@ -1,6 +1,6 @@
 # Each recipe is a command that you can also run directly. `make help` lists the targets.
 
-.PHONY: build help run check t quick test soak bench bench-micro lint references sim sim-copies install uninstall
+.PHONY: build help run check t quick test soak bench bench-micro lint references docs sim sim-copies install uninstall
 
 # Builds the daemon and the libraries for `make install`.
 build:
@@ -21,6 +21,7 @@ help:
 #: make soak        run the long tests, then new seeds for MINUTES=60; PARTS="upgrade growth" selects from scripts/soak.sh
 #: make lint        check formatting and lints of the whole repository
 #: make references  regenerate include/corering.h and docs/{commands,settings,metrics}.md from the code
+#: make docs        generate the API reference for C, C++, Python and Rust as web pages
 #: make sim         run the deterministic simulation of the engine on all cores: SEEDS=0..2000
 #: make sim-copies  simulate a three-node cluster: SEEDS=0..100000; COURSE=joining::empty selects another test
 #: make bench       benchmark against other engines: SIZE=full WORKLOADS="put_durable_1 server" RESUME=1
@@ -66,5 +67,8 @@ lint:
 
 references:
 	CORERING_BLESS=1 bash scripts/cargo.sh test "corering corering-ffi" --test all --test anchor the_committed
+
+docs:
+	bash scripts/docs.sh
 
 -include mk/install.mk mk/fuzz.mk mk/package.mk

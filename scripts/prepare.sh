@@ -60,6 +60,7 @@ has_postgres             |postgresql     |the example of two-phase commit
 has_in_sbin ip           |iproute2       |the upgrade and growth runs of `make soak`
 has_in_sbin nft          |nftables       |the same
 has_program mmdebstrap   |mmdebstrap     |the test of the Debian packages in `make soak`
+has_program doxygen      |doxygen        |the API reference in `make soak`
 has_mkfs ext4            |e2fsprogs      |the tests on full and failing disks, where mounting is permitted
 has_mkfs xfs             |xfsprogs       |the disk tests on copy-on-write file systems
 has_mkfs btrfs           |btrfs-progs    |the disk tests on copy-on-write file systems

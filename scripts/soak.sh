@@ -2,6 +2,7 @@
 # Tests that take too long for `make test`. Usage: bash scripts/soak.sh MINUTES [part ...] (default: all)
 #
 # readme      runs the README's commands verbatim in a fresh clone of HEAD, with no time limit.
+# docs        generates the API reference, and fails at a comment that Doxygen cannot parse.
 # packages    builds every package from source, and installs and runs it in a clean root or environment.
 # clients     runs Cluster and Sentinel clients through 100 failovers, and job queue workers through 20.
 # backends    runs the C, C++ and Python suites against every backend.
@@ -18,7 +19,7 @@
 # seeds       repeats the simulations and property tests with new seeds. No round starts after MINUTES.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-parts=(readme packages clients backends topologies failovers migration upgrade growth groups sim crashes kills fuzz seeds)
+parts=(readme docs packages clients backends topologies failovers migration upgrade growth groups sim crashes kills fuzz seeds)
 usage="usage: soak.sh MINUTES [part ...]; the parts are: ${parts[*]}"
 minutes=${1:?$usage}
 shift
@@ -68,6 +69,11 @@ soak_readme() (
     [ "$(python -c "$(block python)")" = 12 ]
     say "the README's commands work"
 )
+
+soak_docs() {
+    bash scripts/prepare.sh
+    make docs
+}
 
 soak_packages() {
     bash scripts/prepare.sh
