@@ -10,7 +10,8 @@ A console block that begins with `$ redis-cli -p 6380` alone is one connection, 
 that are others each time are put into the commands that follow.
 
 Of the pages in EXAMPLES the console blocks with redis-cli are run in the same way, and programs that say what they print.
-The tutorial's program also runs on `corering cluster demo`, before and after its leader is killed.
+The tutorial's program also runs on `corering cluster demo`, before and after its leader is killed. So do the Rust example
+and the commands that grow a cluster.
 
 Usage: python3 scripts/readme-test.py [README.md]      CARGO_TARGET_DIR and CORERING_PYTHON as one would think.
 """
@@ -36,9 +37,10 @@ PYTHON = os.environ.get("CORERING_PYTHON", str(TARGET / "python-test/clean/bin/p
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("CORERING_")}
 PATIENCE_SECONDS = 60
 WANTED = ("c", "python", "console", "sh")
-EXAMPLES = tuple(
-    f"docs/{page}.md" for page in ("tutorial", "c-abi", "cpp", "python", "porting", "locks", "transactions", "watch", "security")
-)
+PAGES = ("tutorial", "c-abi", "cpp", "python", "embedded", "porting", "locks", "transactions", "two-phase-commit", "watch", "security")
+EXAMPLES = tuple(f"docs/{page}.md" for page in PAGES)
+# The first shell block of each runs on the tutorial's cluster, in this order.
+GROWTH_EXAMPLES = ("docs/groups.md", "docs/groups-operations.md")
 ASK = "redis-cli -p 6380"
 PROMPT = "127.0.0.1:6380> "
 # Numbers of commits, ids and secrets.
@@ -228,8 +230,21 @@ def run_examples(page: Path) -> int:
     return failures
 
 
+def run_growth(port: str, work: Path) -> None:
+    """Grows the demo cluster and backs it up as the manual shows, with the Rust example before and after."""
+    tickets = [str(BUILT / "examples/tickets"), f"corering://127.0.0.1:{port}"]
+    compare("// prints: ticket 1", run(tickets, work))
+    for page in GROWTH_EXAMPLES:
+        code = next(code for language, _, code in blocks((ROOT / page).read_text()) if language == "sh")
+        script = f'PATH="{BUILT}:$PATH"\n' + code.replace("6380", port).replace("redis-cli", "redis-cli -e")
+        run(["bash", "-e", "-c", script], work)
+    compare("// prints: ticket 2", run(tickets, work))
+    # The backup is from before the second ticket.
+    compare("// prints: ticket 2", run([tickets[0], "restored"], work))
+
+
 def run_on_demo(code: str, work: Path) -> None:
-    """Runs the tutorial's program on the demo cluster, kills the leader, and runs it again."""
+    """Runs the tutorial's program on the demo cluster, kills the leader, runs it again, and grows the cluster."""
     program = str(BUILT / "corering")
     arguments = [program, "cluster", "demo", "--port", "0"]
     with subprocess.Popen(arguments, env=ENVIRONMENT, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as demo:
@@ -252,6 +267,7 @@ def run_on_demo(code: str, work: Path) -> None:
             if killed == 1:
                 shop[-1] = f"corering://127.0.0.1:{nodes[0][0]}"
             compare(code.replace("prints: shipped 1", "prints: shipped 2"), run(shop, work))
+            run_growth(shop[-1].rpartition(":")[2], work)
         finally:
             demo.terminate()
             demo.communicate(timeout=PATIENCE_SECONDS)
