@@ -44,6 +44,8 @@ pub struct NodeIdentity {
     pub(crate) share: Option<Share>,
     /// Only the first node of a restored cluster has one.
     pub(crate) roster: Option<Roster>,
+    /// For each group that was recovered here: its number, its recoveries, and the Unix time of the last in milliseconds.
+    pub(crate) recovered: Vec<(u16, u64, u64)>,
 }
 
 pub fn hex(bytes: &[u8]) -> String {
@@ -90,6 +92,7 @@ impl NodeIdentity {
                     catalog: Arc::default(),
                     share: None,
                     roster: None,
+                    recovered: Vec::new(),
                 };
                 create_node_file(dir, identity.encode().as_bytes())?;
                 Ok(identity)
@@ -125,6 +128,7 @@ impl NodeIdentity {
             is_removed,
             share: if value["share"].is_null() { None } else { Some(Share::from_json(&value["share"])?) },
             roster: if value["roster"].is_null() { None } else { Some(Roster::from_json(&value["roster"])?) },
+            recovered: serde_json::from_value(value["recovered"].clone()).unwrap_or_default(),
             catalog: match value.get("catalog") {
                 Some(saved) => Arc::new(Snapshot::from_json(saved, &Snapshot::default())?),
                 None => Arc::default(),
@@ -147,6 +151,7 @@ impl NodeIdentity {
             "is_removed": self.is_removed,
             "share": self.share.as_ref().map(Share::to_json),
             "roster": self.roster.as_ref().map(Roster::to_json),
+            "recovered": self.recovered,
             "catalog": self.catalog.to_json(&Snapshot::default()),
         })
         .to_string()

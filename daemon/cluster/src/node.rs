@@ -157,7 +157,7 @@ impl Node {
         let (own_control, key) = (control.clone(), dir.key().cloned());
         let (lock, identity) = NodeIdentity::lock_and_load(&dir)?;
         let saved_catalog = Arc::clone(&identity.catalog);
-        let takeovers = groups::takeover::Takeovers::read(&dir, failover, control.clone());
+        let takeovers = groups::takeover::Takeovers::read(&dir, &identity, failover, control.clone());
         let peer_directory = Arc::new(PeerDirectory::new(lock, identity, access, takeovers, failover)?);
         // From now on restored replicas are ordinary ones, which a later join must leave alone.
         peer_directory.update_identity(|identity| identity.share = None)?;

@@ -68,6 +68,29 @@ fn a_voter_that_meets_the_recovered_node_first_waits_for_the_rest_of_its_quorum(
 }
 
 #[test]
+fn a_write_since_the_recovery_protects_its_replica_over_restarts_until_the_recovery_is_repeated() {
+    let mut cluster = two_groups(&[]);
+    (0..3).for_each(|node| cluster.stop(node));
+    let recover = |cluster: &Cluster| tool(0, &["cluster", "alone", "--group", "8192"], &[&cluster.dir(2)]);
+    recover(&cluster);
+    (0..2).for_each(|node| cluster.start(node, &[]));
+    // Clocks may differ by a second.
+    std::thread::sleep(std::time::Duration::from_millis(1500));
+    until("a write succeeds", || !Client::connect(cluster.port(0)).cmd("SET a new").is_error());
+    (0..2).for_each(|node| cluster.stop(node));
+    for node in [2, 0] {
+        cluster.start(node, &[]);
+    }
+    let log = |cluster: &Cluster, node: usize| cluster.nodes[node].as_ref().unwrap().log_text();
+    until("node 0 puts node 2 off", || log(&cluster, 2).contains("has had a leader since the recovery"));
+
+    cluster.stop(2);
+    recover(&cluster);
+    cluster.start(2, &[]);
+    until("node 0 is rebuilt", || log(&cluster, 0).contains("by a snapshot"));
+}
+
+#[test]
 fn a_follower_of_such_a_node_does_not_disturb_that_quorum_either() {
     let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
     (1..3).for_each(|node| join(&mut cluster, node, &[]));

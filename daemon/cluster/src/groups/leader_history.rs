@@ -46,8 +46,8 @@ pub(super) enum Verdict {
     Follow,
     /// The group may yet elect a leader.
     Wait,
-    /// This node seems to have led the group since the recovery.
-    Hold(u16),
+    /// The group seems to have had a leader since the recovery.
+    Hold,
     /// This node has led the group well after the meeting.
     Refuse(u16),
 }
@@ -57,11 +57,13 @@ pub(super) enum Verdict {
 pub(super) struct Meeting {
     pub at: Instant,
     pub age: Duration,
+    /// The own replica's log had a write from after the recovery. Unlike the history, that outlasts a restart.
+    pub has_later_write: bool,
 }
 
 struct OwnReplica {
     lineage: Lineage,
-    /// Since when this process has had it with that number of recoveries.
+    /// Since when it is known to have that number of recoveries.
     since: Instant,
     /// When it was first seen open with that number. `None`: it is only stored.
     opened_at: Option<Instant>,
@@ -100,6 +102,13 @@ impl LeaderHistory {
         self.replicas.insert(lineage.group, OwnReplica { lineage, since, opened_at: opened_at.or(Some(now)) });
     }
 
+    /// For a stored replica that was recovered on this node at that time.
+    pub fn note_recovery(&mut self, group: u16, recoveries: u64, at: Instant) {
+        if let Some(own) = self.replicas.get_mut(&group).filter(|own| own.lineage.recoveries == recoveries) {
+            own.since = own.since.min(at);
+        }
+    }
+
     pub fn retain_replicas(&mut self, is_kept: impl Fn(u16) -> bool) {
         self.replicas.retain(|group, _| is_kept(*group));
     }
@@ -136,7 +145,8 @@ impl LeaderHistory {
         let searches_since = last.map(|(_, at)| at).max(opened_at).max(self.resumed_at);
         match last {
             Some((leader, at)) if at >= meeting.at + self.patience / 2 => Verdict::Refuse(leader),
-            Some((leader, at)) if meeting.at.duration_since(at) <= meeting.age => Verdict::Hold(leader),
+            Some((_, at)) if meeting.at.duration_since(at) <= meeting.age => Verdict::Hold,
+            _ if meeting.has_later_write => Verdict::Hold,
             _ if searches_since.is_some_and(|at| now.duration_since(at) < self.patience) => Verdict::Wait,
             _ => Verdict::Follow,
         }
@@ -181,8 +191,8 @@ mod tests {
         for (case, own, led_at, paused, voters, [recovered_at, met_at, now], expected) in [
             ("it works", Some((0, Some(0))), Some(63), 0..0, sole, [60, 60, 63], Refuse(1)),
             ("it has worked", Some((0, Some(0))), Some(63), 0..0, sole, [60, 60, 90], Refuse(1)),
-            ("it seems to work", Some((0, Some(0))), Some(62), 0..0, sole, [60, 60, 62], Hold(1)),
-            ("a long outage, or a stopped clock", Some((0, Some(0))), Some(30), 0..0, sole, [20, 60, 90], Hold(1)),
+            ("it seems to work", Some((0, Some(0))), Some(62), 0..0, sole, [60, 60, 62], Hold),
+            ("a long outage, or a stopped clock", Some((0, Some(0))), Some(30), 0..0, sole, [20, 60, 90], Hold),
             ("both have a quorum", Some((0, Some(0))), Some(63), 0..0, three, [20, 60, 63], Refuse(1)),
             ("an outage from before the recovery", Some((0, Some(0))), Some(57), 0..0, sole, [58, 60, 60], Wait),
             ("it is lost", Some((0, Some(0))), Some(50), 0..0, sole, [58, 60, 60], Follow),
@@ -219,8 +229,12 @@ mod tests {
                 }
                 history.note_leader(0, Term(TERM_GAP + 3), 2, at(time));
             }
-            let meeting = Meeting { at: at(met_at), age: at(met_at) - at(recovered_at) };
-            assert_eq!(history.judge(&lineage(1, voters), meeting, at(now)), expected, "{case}");
+            let judge = |has_later_write| {
+                let meeting = Meeting { at: at(met_at), age: at(met_at) - at(recovered_at), has_later_write };
+                history.judge(&lineage(1, voters), meeting, at(now))
+            };
+            assert_eq!(judge(false), expected, "{case}");
+            assert!(matches!(judge(true), Hold | Refuse(_)) || !history.is_behind(&lineage(1, voters)), "{case}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use corering_engine::layout::{GROUPS_DIR, NODE_FILE};
 use corering_engine::raft::store::RaftStore;
-use corering_engine::replication::{has_replica, is_half_done, is_split, make_sole_voter, stored_slots};
+use corering_engine::replication::{TERM_GAP, has_replica, is_half_done, is_split, make_sole_voter, stored_slots};
 use corering_engine::runtime::Host;
 use corering_engine::runtime::host::Machine;
 use corering_engine::slots::{SLOTS, SlotRange};
@@ -15,6 +15,7 @@ use corering_groups::GroupId;
 
 use super::survey::Survey;
 use crate::identity::NodeIdentity;
+use crate::invitation::now_ms;
 use crate::join::run_on_thread;
 use crate::node_dir::NodeDir;
 
@@ -85,12 +86,15 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<Vec<G
         ));
     }
     drop(lock);
+    let (mut lock, mut identity) = NodeIdentity::lock_and_load(dir)?;
     // The node would otherwise go on waiting for a snapshot of the group that it now leads.
-    if done.contains(&GroupId::ROOT) && NodeIdentity::load_or_create(dir)?.needs_rebuild {
-        let (mut lock, mut identity) = NodeIdentity::lock_and_load(dir)?;
-        identity.needs_rebuild = false;
-        identity.save(&mut lock)?;
+    identity.needs_rebuild &= !done.contains(&GroupId::ROOT);
+    identity.recovered.retain(|(group, ..)| !done.contains(&GroupId(*group)));
+    for group in &done {
+        let term = RaftStore::peek_record(&host_of(&dir.host()?, *group)?.fs())?.hard_state.term;
+        identity.recovered.push((group.0, term.0 / TERM_GAP, now_ms()));
     }
+    identity.save(&mut lock)?;
     Ok(done)
 }
 

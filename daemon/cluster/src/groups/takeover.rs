@@ -4,7 +4,7 @@
 //! spreads users and removals. A peer refuses both, or puts them off, as `leader_history.rs` decides.
 //! If a refused group still has only one voter, the node stops. Of two nodes that were made the only voter
 //! of one group, the one that has started later stops. Both sides keep their data.
-//! Does not: protect a group whose nodes were stopped, and start one by one.
+//! Does not: protect a group whose nodes were stopped before the recovery, and start one by one.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,9 +12,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use corering_engine::Error;
-use corering_engine::raft::RaftGroup as _;
 use corering_engine::raft::store::RaftStore;
-use corering_engine::replication::is_half_done;
+use corering_engine::raft::{CLOCK_SKEW_MS_MAX, RaftGroup as _};
+use corering_engine::replication::{is_half_done, last_entry};
 use corering_engine::runtime::Host;
 use corering_groups::GroupId;
 use parking_lot::{Mutex, MutexGuard};
@@ -24,6 +24,8 @@ use super::leader_history::{LeaderHistory, Lineage, Meeting, Verdict};
 use super::recovery::stored_replicas;
 use super::survey::stored_members;
 use crate::control::{ControlEvent, ControlSender};
+use crate::identity::NodeIdentity;
+use crate::invitation::now_ms;
 use crate::node::Node;
 use crate::node_dir::NodeDir;
 use crate::protocol::Refusal;
@@ -45,13 +47,14 @@ pub(crate) struct Takeovers {
     /// By peer, group and recoveries. Only the first counts, so that the peer's restart changes no verdict.
     meetings: Mutex<HashMap<(Fingerprint, u16, u64), Meeting>>,
     pub node: OnceLock<Weak<Node>>,
+    dir: NodeDir,
     control: ControlSender,
     started_at: Instant,
 }
 
 impl Takeovers {
     /// A replica that cannot be read is left out: it does not vote.
-    pub fn read(dir: &NodeDir, failover: Duration, control: ControlSender) -> Takeovers {
+    pub fn read(dir: &NodeDir, identity: &NodeIdentity, failover: Duration, control: ControlSender) -> Takeovers {
         let read = |(group, host): (GroupId, Arc<dyn Host>)| {
             if is_half_done(&*host, &host.fs().root()).unwrap_or(false) {
                 tracing::error!(
@@ -65,8 +68,13 @@ impl Takeovers {
         let (root, started_at) = (dir.host().ok().map(|host| (GroupId::ROOT, host)), Instant::now());
         let stored = stored_replicas(dir).unwrap_or_default().into_iter().chain(root).filter_map(read);
         let patience = PATIENCE_MIN.max(PATIENCE_FAILOVERS * failover);
-        let history = Mutex::new(LeaderHistory::new(stored, patience, started_at));
-        Takeovers { history, meetings: Mutex::default(), node: OnceLock::new(), control, started_at }
+        let mut history = LeaderHistory::new(stored, patience, started_at);
+        for &(group, recoveries, unix_ms) in &identity.recovered {
+            let at = started_at.checked_sub(Duration::from_millis(now_ms().saturating_sub(unix_ms)));
+            history.note_recovery(group, recoveries, at.unwrap_or(started_at));
+        }
+        let (history, dir) = (Mutex::new(history), dir.clone());
+        Takeovers { history, meetings: Mutex::default(), node: OnceLock::new(), dir, control, started_at }
     }
 
     /// Must be called regularly.
@@ -113,24 +121,45 @@ impl Takeovers {
         self.started_at.elapsed().as_millis() as u64
     }
 
+    /// Whether this node's replica has a write that is younger than `age`, by more than clocks may differ.
+    fn has_write_within(&self, group: u16, age: Duration) -> bool {
+        let (group, since_ms) = (GroupId(group), now_ms().saturating_sub(age.as_millis() as u64));
+        let last_write = || {
+            let host =
+                if group.is_root() { self.dir.host().ok() } else { stored_replicas(&self.dir).ok()?.remove(&group) };
+            Some(last_entry(&host?.fs()).ok()??.unix_ms)
+        };
+        last_write().is_some_and(|unix_ms| unix_ms > since_ms.saturating_add_signed(CLOCK_SKEW_MS_MAX))
+    }
+
     /// Objects to replicas that were recovered more often than this node's groups.
     fn objection_to_later(&self, key: &Fingerprint, theirs: &[(Lineage, Duration)]) -> Option<Refusal> {
+        let id_of = |lineage: &Lineage| (*key, lineage.group, lineage.recoveries);
+        let is_new = |lineage: &Lineage| {
+            let is_behind = self.history.lock().is_behind(lineage);
+            is_behind && !self.meetings.lock().contains_key(&id_of(lineage))
+        };
+        // The logs are read without a lock.
+        let written =
+            theirs.iter().filter(|(lineage, age)| is_new(lineage) && self.has_write_within(lineage.group, *age));
+        let later_writes = Vec::from_iter(written.map(|(lineage, _)| id_of(lineage)));
         let now = Instant::now();
         let history = self.observe(now);
         let (mut meetings, mut working, mut waiting) = (self.meetings.lock(), Vec::new(), None);
         for (lineage, age) in theirs.iter().filter(|(lineage, _)| history.is_behind(lineage)) {
-            let (group, id) = (GroupId(lineage.group), (*key, lineage.group, lineage.recoveries));
-            match history.judge(lineage, *meetings.entry(id).or_insert(Meeting { at: now, age: *age }), now) {
+            let (group, id) = (GroupId(lineage.group), id_of(lineage));
+            let meet = || Meeting { at: now, age: *age, has_later_write: later_writes.contains(&id) };
+            match history.judge(lineage, *meetings.entry(id).or_insert_with(meet), now) {
                 Verdict::Follow => {}
                 Verdict::Wait => {
                     waiting.get_or_insert_with(|| {
                         format!("group {group} has {:?} to elect a leader first", history.patience)
                     });
                 }
-                Verdict::Hold(leader) => {
+                Verdict::Hold => {
                     waiting = Some(format!(
-                        "group {group} may still work: node {leader} seems to have led it since the recovery. If its \
-                         quorum is lost for certain, restart the node that objects"
+                        "group {group} has had a leader since the recovery, and may still work. If its quorum is lost \
+                         for certain, stop the recovered node, and repeat `corering cluster alone`"
                     ));
                 }
                 Verdict::Refuse(leader) => working.push((group, leader)),
@@ -174,8 +203,8 @@ impl Takeovers {
         };
         self.control.send(ControlEvent::NodeFailed(Error::invalid(format!(
             "{error}, so this node must not overwrite it after `corering cluster alone`. {remedy}. To overwrite the \
-             others' replicas instead, stop their nodes, start this one, and then start each of them once the one before \
-             it is in sync"
+             others' replicas instead, stop their nodes, repeat the command, start this node, and then start each of them \
+             once the one before it is in sync"
         ))));
     }
 }
