@@ -2,9 +2,9 @@
 //!
 //! Leaves to `corering_groups`, where the simulation tests it: counting the voters that can fail.
 
-use corering_engine::raft::protocol::UPGRADE_IN_PROGRESS;
 use std::collections::BTreeSet;
 
+use corering_engine::raft::protocol::UPGRADE_IN_PROGRESS;
 use corering_engine::raft::{FeatureLevel, LogIndex, Member, RaftGroup as _, RaftStatus, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
 use corering_groups::{Findings, RootHealth, UNRESPONSIVE_AFTER, Unready};

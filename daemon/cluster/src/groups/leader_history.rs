@@ -48,7 +48,7 @@ pub(super) enum Verdict {
     Wait,
     /// The group seems to have had a leader since the recovery.
     Hold,
-    /// This node has led the group well after the meeting.
+    /// The node with this number has led the group well after the meeting.
     Refuse(u16),
 }
 

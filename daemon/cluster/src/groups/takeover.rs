@@ -6,7 +6,8 @@
 //! of one group, the one that has started later stops. Both sides keep their data.
 //! Does not: protect a group whose nodes were stopped before the recovery, and start one by one.
 
-use std::collections::HashMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -65,8 +66,8 @@ impl Takeovers {
             let record = RaftStore::peek_record(&host.fs()).ok()?;
             Some(Lineage::new(group.0, record.hard_state.term, record.id, &stored_members(&*host).ok()?))
         };
-        let (root, started_at) = (dir.host().ok().map(|host| (GroupId::ROOT, host)), Instant::now());
-        let stored = stored_replicas(dir).unwrap_or_default().into_iter().chain(root).filter_map(read);
+        let started_at = Instant::now();
+        let stored = stored_hosts(dir).into_iter().filter_map(read);
         let patience = PATIENCE_MIN.max(PATIENCE_FAILOVERS * failover);
         let mut history = LeaderHistory::new(stored, patience, started_at);
         for &(group, recoveries, unix_ms) in &identity.recovered {
@@ -121,17 +122,6 @@ impl Takeovers {
         self.started_at.elapsed().as_millis() as u64
     }
 
-    /// Whether this node's replica has a write that is younger than `age`, by more than clocks may differ.
-    fn has_write_within(&self, group: u16, age: Duration) -> bool {
-        let (group, since_ms) = (GroupId(group), now_ms().saturating_sub(age.as_millis() as u64));
-        let last_write = || {
-            let host =
-                if group.is_root() { self.dir.host().ok() } else { stored_replicas(&self.dir).ok()?.remove(&group) };
-            Some(last_entry(&host?.fs()).ok()??.unix_ms)
-        };
-        last_write().is_some_and(|unix_ms| unix_ms > since_ms.saturating_add_signed(CLOCK_SKEW_MS_MAX))
-    }
-
     /// Objects to replicas that were recovered more often than this node's groups.
     fn objection_to_later(&self, key: &Fingerprint, theirs: &[(Lineage, Duration)]) -> Option<Refusal> {
         let id_of = |lineage: &Lineage| (*key, lineage.group, lineage.recoveries);
@@ -140,8 +130,10 @@ impl Takeovers {
             is_behind && !self.meetings.lock().contains_key(&id_of(lineage))
         };
         // The logs are read without a lock.
-        let written =
-            theirs.iter().filter(|(lineage, age)| is_new(lineage) && self.has_write_within(lineage.group, *age));
+        let stored = LazyCell::new(|| stored_hosts(&self.dir));
+        let written = theirs.iter().filter(|(lineage, age)| {
+            is_new(lineage) && stored.get(&GroupId(lineage.group)).is_some_and(|host| has_write_within(&**host, *age))
+        });
         let later_writes = Vec::from_iter(written.map(|(lineage, _)| id_of(lineage)));
         let now = Instant::now();
         let history = self.observe(now);
@@ -207,6 +199,18 @@ impl Takeovers {
              once the one before it is in sync"
         ))));
     }
+}
+
+/// The replicas in the directory, including the root group's.
+fn stored_hosts(dir: &NodeDir) -> BTreeMap<GroupId, Arc<dyn Host>> {
+    let root = dir.host().ok().map(|host| (GroupId::ROOT, host));
+    stored_replicas(dir).unwrap_or_default().into_iter().chain(root).collect()
+}
+
+/// Whether the replica has a write that is younger than `age`, by more than clocks may differ.
+fn has_write_within(replica: &dyn Host, age: Duration) -> bool {
+    let since_ms = now_ms().saturating_sub(age.as_millis() as u64).saturating_add_signed(CLOCK_SKEW_MS_MAX);
+    last_entry(&replica.fs()).ok().flatten().is_some_and(|last| last.unix_ms > since_ms)
 }
 
 /// Objects if the group was recovered on another node as well, and has gained voters there.
