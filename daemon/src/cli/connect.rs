@@ -72,12 +72,14 @@ fn parse_url(url: &str) -> Result<(String, Option<String>), Failure> {
     let invalid_url =
         || Failure::usage("--url must look like redis://[:PASSWORD@]HOST[:PORT], or begin with rediss://");
     let rest = url.strip_prefix("redis://").or_else(|| url.strip_prefix("rediss://")).ok_or_else(invalid_url)?;
+    // The address appears in errors, so it must not be a part of a query's password.
+    let has_query_password = rest.split('/').next().is_some_and(|authority| authority.contains("?password="));
     let (password, rest) = match rest.rsplit_once('@') {
         Some((user, rest)) => (user.split_once(':').map(|(_, password)| password.to_owned()), rest),
         None => (None, rest),
     };
     let address = rest.split('/').next().unwrap_or_default();
-    if address.is_empty() {
+    if address.is_empty() || address.contains('?') || has_query_password {
         return Err(invalid_url());
     }
     let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
@@ -144,7 +146,7 @@ mod tests {
         assert_eq!(parsed("redis://h:1/0"), expected("h:1", None));
         assert_eq!(parsed("redis://:p@ss@h:1"), expected("h:1", Some("p@ss")));
         assert_eq!(parsed("redis://me:secret@[::1]:5"), expected("[::1]:5", Some("secret")));
-        for bad in ["h:1", "redis://", "http://h"] {
+        for bad in ["h:1", "redis://", "http://h", "redis://h?db=0&password=p", "redis://h:1?password=p@ss"] {
             assert_eq!(parsed(bad), None, "{bad}");
         }
     }
