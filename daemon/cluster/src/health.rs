@@ -27,7 +27,7 @@ use super::protocol::{self, Refusal, is_unknown_request};
 use super::removals::{Removals, has_valid_proof};
 use super::status::Cluster as _;
 use super::tls::Fingerprint;
-use super::{distance, drain, members};
+use super::{distance, drain, duplicates, members};
 
 /// The leader's commit index, and each member's replica id, node, vote and place among the other nodes.
 type ListedMembers = (u64, Vec<(u64, u16, bool, Option<usize>)>);
@@ -73,7 +73,6 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["has_save_to"] = node.peers.access.configured.settings.save_to.is_some().into();
     message["cannot_flush"] = node.groups.cannot_flush().into();
     message["busy_script"] = has_busy_script(node).into();
-    message["run"] = node.run.into();
     message["makes_backups"] = node.makes_backups().into();
     message["unreachable"] =
         nodes_where(node, |peer| peer.unreachable.is_some()).iter().map(|number| number.0).collect();
@@ -227,7 +226,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     {
         node.groups.note_restart(number);
     }
-    peers.update_peer(from, |peer| peer.run = run);
+    peers.update_peer(from, |peer| (peer.run, peer.accepted_run) = (run, run));
     drain::end_if_restarted(node, from, run);
     record_members(node, message);
     relay::record_versions(node, &message["rights"]);
@@ -263,7 +262,11 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     }) {
         peers.update_peer(&seen.key, |peer| peer.address_hint = Some(seen.cluster_address.clone()));
     }
-    peers.learn(|identity| identity.removals.merge(Removals::from_json(&message["removals"])));
+    let kept_entries = peers.takeovers.kept_entries();
+    peers.learn(|identity| {
+        identity.removals.merge(Removals::from_json(&message["removals"]));
+        identity.kept_entries = kept_entries;
+    });
 }
 
 /// Returns the reply to a health check from the node with this key.
@@ -274,7 +277,9 @@ pub(super) fn handle_check(node: &Node, key: &Fingerprint, request: &Value) -> V
     if !node.peers.trusts(key, request) {
         return Refusal::Wait(NOT_A_MEMBER.to_owned()).to_json();
     }
-    if let Some(objection) = takeover::objection(node, key, request) {
+    if let Some(objection) =
+        duplicates::objection(&node.peers, key, request).or_else(|| takeover::objection(node, key, request))
+    {
         return objection.to_json();
     }
     record_message(node, key, request);
@@ -380,7 +385,10 @@ pub(super) fn exchange(node: &Node, other: &NodeInfo, disk: DiskReport) -> io::R
     if node.peers.removals().contains(key) {
         return Ok(());
     }
-    let reply = protocol::call(&mut stream, &request).inspect_err(|error| node.peers.takeovers.stop_at(error));
+    let reply = protocol::call(&mut stream, &request).inspect_err(|error| {
+        node.peers.takeovers.stop_at(error);
+        duplicates::stop_at(node, error);
+    });
     if let Some(Refusal::Refused(objection) | Refusal::Wait(objection)) =
         reply.as_ref().ok().and_then(|reply| takeover::objection(node, key, reply))
     {

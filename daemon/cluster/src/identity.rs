@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use super::catalog::Snapshot;
 use super::directory_lock::{DirectoryLock, create_node_file};
+use super::groups::kept_entries::KeptEntries;
 use super::groups::roster::Roster;
 use super::groups::share::Share;
 use super::node_dir::NodeDir;
@@ -44,8 +45,8 @@ pub struct NodeIdentity {
     pub(crate) share: Option<Share>,
     /// Only the first node of a restored cluster has one.
     pub(crate) roster: Option<Roster>,
-    /// For each group that was recovered here: its number, its recoveries, and the Unix time of the last in milliseconds.
-    pub(crate) recovered: Vec<(u16, u64, u64)>,
+    /// For the groups of this node that were recovered, here or elsewhere.
+    pub(crate) kept_entries: KeptEntries,
 }
 
 pub fn hex(bytes: &[u8]) -> String {
@@ -92,7 +93,7 @@ impl NodeIdentity {
                     catalog: Arc::default(),
                     share: None,
                     roster: None,
-                    recovered: Vec::new(),
+                    kept_entries: KeptEntries::default(),
                 };
                 create_node_file(dir, identity.encode().as_bytes())?;
                 Ok(identity)
@@ -128,7 +129,7 @@ impl NodeIdentity {
             is_removed,
             share: if value["share"].is_null() { None } else { Some(Share::from_json(&value["share"])?) },
             roster: if value["roster"].is_null() { None } else { Some(Roster::from_json(&value["roster"])?) },
-            recovered: serde_json::from_value(value["recovered"].clone()).unwrap_or_default(),
+            kept_entries: KeptEntries::from_json(&value["kept_entries"]),
             catalog: match value.get("catalog") {
                 Some(saved) => Arc::new(Snapshot::from_json(saved, &Snapshot::default())?),
                 None => Arc::default(),
@@ -151,7 +152,7 @@ impl NodeIdentity {
             "is_removed": self.is_removed,
             "share": self.share.as_ref().map(Share::to_json),
             "roster": self.roster.as_ref().map(Roster::to_json),
-            "recovered": self.recovered,
+            "kept_entries": self.kept_entries.to_json(usize::MAX),
             "catalog": self.catalog.to_json(&Snapshot::default()),
         })
         .to_string()

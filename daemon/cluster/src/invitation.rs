@@ -32,11 +32,7 @@ pub struct Invitation {
 }
 
 pub(super) fn now_s() -> u64 {
-    now_ms() / 1000
-}
-
-pub(super) fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64)
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
 }
 
 fn ticket_mac(secret: &Secret, expiry: [u8; 8]) -> [u8; 16] {

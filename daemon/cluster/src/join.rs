@@ -201,6 +201,19 @@ pub fn seed_address(join: &str) -> Option<&str> {
     join.trim().split('/').next().filter(|address| !address.is_empty())
 }
 
+/// A directory that knows its cluster takes only an address from `join`, so another cluster's invitation has no effect.
+pub fn warn_of_foreign_invitation(node: &Node, join: &str) {
+    let Some(Invitation { address, key, .. }) = Invitation::parse(join) else { return };
+    let mut known = Vec::from_iter(node.peers.others().into_iter().map(|(_, info)| info.key));
+    known.extend(node.peers.removals().keys().chain([node.peers.tls.fingerprint]));
+    if !known.iter().any(|known| known.starts_with(&key)) {
+        tracing::warn!(
+            "join: ignoring the invitation: this directory belongs to a cluster that does not know the node at {address}. \
+             To join that node's cluster, start with an empty directory"
+        );
+    }
+}
+
 /// Checks the syntax of the setting `join`, without network access.
 pub fn check_setting(join: &str, shared_secret: Option<&SharedSecret>) -> Result<(), Failure> {
     if shared_secret.is_some() && is_address(join) { Ok(()) } else { parse_invitation(join).map(drop) }
@@ -480,7 +493,7 @@ pub fn announce_node_info(node: &Arc<Node>, addresses: &AdvertisedAddresses) {
     // Without a host in the settings, the node keeps its address as long as the machine has it.
     let host = addresses.host.clone().or_else(|| (!is_address_gone).then(|| old_host.to_owned()));
     if host.as_ref().is_some_and(|host| addresses.node_info(host, &node.peers.tls) == listed) {
-        return;
+        return node.peers.set_own_info(listed);
     }
     let (node, addresses) = (Arc::clone(node), addresses.clone());
     spawn_announcer(move || {
@@ -545,9 +558,9 @@ fn await_own_host(node: &Node) -> String {
 fn try_update_info(node: &Node, info: &NodeInfo) -> bool {
     let status = node.root_group.status();
     if status.leader == Some(status.id) {
-        return members::update_node_info(&*node.root_group, info, Some(node.run)).is_ok();
+        return members::update_node_info(&*node.root_group, info, Some(node.peers.run)).is_ok();
     }
-    let request = json!({ "want": "move", "about": info.to_json(), "run": node.run });
+    let request = json!({ "want": "move", "about": info.to_json(), "run": node.peers.run });
     node.peers.others().iter().any(|(_, other)| node.peers.call(other, &request).is_ok())
 }
 

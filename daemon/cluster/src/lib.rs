@@ -16,6 +16,7 @@ pub mod control;
 mod directory_lock;
 mod distance;
 pub mod drain;
+mod duplicates;
 pub mod forwarding;
 pub mod groups;
 mod handshakes;

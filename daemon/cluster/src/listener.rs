@@ -24,7 +24,7 @@ use super::node::Node;
 use super::node_info::NodeInfo;
 use super::tls::{Fingerprint, IncomingStream, TlsDecryptor};
 use super::transfer::SnapshotTransfer;
-use super::{chaos, health, members, operator, protocol, shared_secret, shutdown};
+use super::{chaos, duplicates, health, members, operator, protocol, shared_secret, shutdown};
 use crate::status::Cluster as _;
 
 /// Socket timeout while the peer is not authenticated.
@@ -108,6 +108,9 @@ fn handle_request(
             let is_unlisted_member = || status.leader != Some(status.id) && node.peers.trusts(key, request);
             let from = node.peers.node_id_by_key(key).or_else(|| is_unlisted_member().then(|| node.peers.alias(key)));
             let Some(from) = from else { return refuse(&mut stream, NOT_A_MEMBER) };
+            if let Some(objection) = duplicates::objection(&node.peers, key, request) {
+                return protocol::write_message(&mut stream, &objection.to_json());
+            }
             if let Some(objection) = crate::groups::takeover::objection(node, key, request) {
                 if let protocol::Refusal::Refused(cause) = &objection {
                     tracing::warn!("refusing node {from}, whose replica comes from `corering cluster alone`: {cause}");
@@ -124,7 +127,9 @@ fn handle_request(
             let reply = health::fill_packet(health::handle_check(node, key, request), stream.get_ref());
             protocol::write_message(&mut stream, &reply)
         }
-        Some("forward" | "move" | "fault" | "admin" | "shutdown" | "replicas") if !node.peers.trusts(key, request) => {
+        Some("forward" | "move" | "fault" | "admin" | "shutdown" | "replicas" | "run")
+            if !node.peers.trusts(key, request) =>
+        {
             refuse(&mut stream, NOT_A_MEMBER)
         }
         Some("forward") => super::forwarding::accept(node, *key, request, stream),
@@ -133,7 +138,11 @@ fn handle_request(
         Some("shutdown") => {
             shutdown::handle_request(node, request, |reply| protocol::write_message(&mut stream, reply))
         }
+        Some("run") => protocol::write_message(&mut stream, &json!({ "run": node.peers.run })),
         Some("move") => {
+            if let Some(objection) = duplicates::objection(&node.peers, key, request) {
+                return protocol::write_message(&mut stream, &objection.to_json());
+            }
             let info = request.get("about").and_then(NodeInfo::from_json).filter(|info| info.key == *key);
             info.iter().for_each(|info| node.peers.record_address(info.clone()));
             let status = node.root_group.status();

@@ -108,8 +108,6 @@ pub struct Node {
     /// For joining nodes, if the cluster is encrypted.
     pub(super) keyring: Option<Keyring>,
     pub(super) offers: Mutex<groups::roster::Offers>,
-    /// A random number that tells this process from earlier ones.
-    pub(super) run: u64,
     is_removed: AtomicBool,
     /// The process has begun to shut down. It votes until its clients have their replies.
     pub is_shutting_down: AtomicBool,
@@ -244,7 +242,6 @@ impl Node {
             control: own_control,
             keyring,
             offers: Mutex::default(),
-            run: machine.random_u64(),
             is_removed: AtomicBool::new(false),
             is_shutting_down: AtomicBool::new(false),
             has_served_backup: AtomicBool::new(false),

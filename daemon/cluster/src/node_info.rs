@@ -21,7 +21,7 @@ pub struct NodeInfo {
     pub key: Fingerprint,
     /// The node is about to be stopped (`drain.rs`).
     pub is_drained: bool,
-    /// The process that was drained (`Node::run`). Older releases neither report nor keep it.
+    /// The process that was drained (`PeerDirectory::run`). Older releases neither report nor keep it.
     pub drained_run: Option<u64>,
     /// The node has `role = learner`, so it is never promoted.
     pub is_reader: bool,

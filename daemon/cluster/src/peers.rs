@@ -27,7 +27,7 @@ use super::access::{LiveAccess, Protection};
 use super::directory_lock::DirectoryLock;
 use super::groups::roster::Roster;
 use super::groups::takeover::Takeovers;
-use super::identity::{NodeIdentity, Secret};
+use super::identity::{NodeIdentity, Secret, random_bytes};
 use super::listener::set_timeouts;
 use super::node_info::NodeInfo;
 use super::protocol;
@@ -85,6 +85,8 @@ pub struct PeerState {
     pub lagging_voters: Vec<NodeId>,
     /// Identifies the peer's process. Older releases report none.
     pub run: Option<u64>,
+    /// The process that was last found to be the only one with its key.
+    pub(crate) accepted_run: Option<u64>,
     /// It stores entries, but does not know yet whether its tables are intact.
     pub(crate) is_opening: bool,
     pub(crate) has_damaged_root: bool,
@@ -117,6 +119,8 @@ pub struct PeerDirectory {
     pub(super) group: OnceLock<Arc<GroupNode>>,
     /// The secret with which the cluster was created.
     pub first_secret: Secret,
+    /// A random number that tells this process from others with its key.
+    pub(super) run: u64,
     identity: Mutex<NodeIdentity>,
     directory: Mutex<DirectoryLock>,
     /// A thread waits for `directory`, to save `identity`.
@@ -125,7 +129,7 @@ pub struct PeerDirectory {
     /// The `rights_version` with which this node would restart.
     pub(crate) saved_rights_version: AtomicU64,
     resolver: Resolver,
-    /// This node's description, if it differs from the member list's.
+    /// This node's description. Until it is known, the member list's applies.
     own_info: Mutex<Option<NodeInfo>>,
     peers: Mutex<HashMap<Fingerprint, PeerState>>,
     /// A health check needs them dozens of times.
@@ -134,7 +138,7 @@ pub struct PeerDirectory {
     aliases: Mutex<Vec<Fingerprint>>,
     pub(super) takeovers: Takeovers,
     /// For each step of opening a Raft frame stream. It exceeds any round trip that suits `failover`.
-    dial_timeout: Duration,
+    pub(super) dial_timeout: Duration,
 }
 
 impl PeerDirectory {
@@ -150,6 +154,7 @@ impl PeerDirectory {
             access,
             group: OnceLock::new(),
             first_secret: identity.secret,
+            run: u64::from_le_bytes(random_bytes()),
             saved_rights_version: AtomicU64::new(identity.catalog.rights_version),
             identity: Mutex::new(identity),
             directory: Mutex::new(directory),
@@ -258,6 +263,7 @@ impl PeerDirectory {
         let own_info = self.own_info.lock().clone();
         json!({
             "about": own_info.or_else(|| Some(self.find_listed(key)?.1)).map(|info| info.to_json()),
+            "run": self.run,
             "protection": access.protection().to_json(),
             "users": access.digest(&self.first_secret),
             "tls_settings": Value::from_iter(access.tls_settings()),

@@ -62,6 +62,10 @@ impl Removals {
         self.merge(Removals(vec![Removal { time_s, key, secret: random_bytes(), number: Some(number) }]));
     }
 
+    pub fn keys(&self) -> impl Iterator<Item = Fingerprint> {
+        self.0.iter().map(|removal| removal.key)
+    }
+
     pub fn merge(&mut self, other: Removals) {
         self.0.extend(other.0);
         self.0.sort();

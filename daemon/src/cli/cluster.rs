@@ -76,6 +76,10 @@ pub fn command() -> Command {
                     "skip-damaged-blocks",
                     "Go on even if locks or other records were lost with a damaged block, or with --group if a Raft log is damaged",
                 ))
+                .arg(
+                    super::cluster_groups::switch("discard-newer", "With --group, also overwrite replicas that have newer entries")
+                        .requires("group"),
+                )
                 .arg(Arg::new("dir").value_name("DIR").required(true).value_parser(value_parser!(PathBuf))),
         )
 }
@@ -130,7 +134,8 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             let options =
                 Options { skip_damaged_blocks: matches.get_flag("skip-damaged-blocks"), ..Options::default() };
             if let Some(names) = matches.get_many::<String>("group") {
-                return super::cluster_groups::recover(&dir, &Vec::from_iter(names.map(String::as_str)), &options);
+                let names = Vec::from_iter(names.map(String::as_str));
+                return super::cluster_groups::recover(&dir, &names, &options, matches.get_flag("discard-newer"));
             }
             let last = crate::cli::last_entry::LastEntry::read(&dir);
             join::convert_to_standalone(&dir, options)?;

@@ -78,8 +78,9 @@ pub fn run(name: &str, matches: &ArgMatches) -> Result<(), Failure> {
     exit::print(format_args!("{}\n", request_with_retry(matches, &request)?))
 }
 
-pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<(), Failure> {
-    let groups = Vec::from_iter(recovery::recover(dir, names, options)?.iter().map(ToString::to_string)).join(", ");
+pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: bool) -> Result<(), Failure> {
+    let groups = recovery::recover(dir, names, options, discard_newer)?;
+    let groups = Vec::from_iter(groups.iter().map(ToString::to_string)).join(", ");
     let missing = if names.contains(&"all") { recovery::missing_slots(dir)? } else { Vec::new() };
     let missing = String::from_iter(missing.iter().map(|slots| {
         format!("It has no replica of the slots {slots}: keep a node that has one, or their keys are lost.\n")

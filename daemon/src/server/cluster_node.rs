@@ -124,6 +124,7 @@ pub fn run(program: &mut ProcessState) -> Result<(), Failure> {
     metrics.set_node(Arc::downgrade(&node), settings.dir.clone());
     listener::start(cluster_listeners, &node, admin::run_forwarded)?;
     join::announce_node_info(&node, &addresses);
+    join::warn_of_foreign_invitation(&node, settings.join.as_deref().unwrap_or_default());
     monitor::start(&node, settings.join.as_deref().and_then(join::seed_address).map(str::to_owned))?;
     let (threads, listening_on) = start_threads(program, &node)?;
     metrics.set_clients(&threads.shared);

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use crate::cluster_groups::text;
 use crate::common::cluster::{Cluster, NODES, field};
 use crate::common::{Client, KillOnDrop, until};
+use crate::group_failures::two_groups;
 use crate::group_operations::{first_node, join, set_random, status};
 
 #[test]
@@ -87,6 +88,37 @@ pub fn copy_of(dir: &Path) -> PathBuf {
     let copy = dir.with_extension("copy");
     copy_in_place(dir, &copy);
     copy
+}
+
+#[test]
+fn a_copy_of_a_running_node_exits_wherever_that_has_moved() {
+    for mut cluster in [Cluster::new(&[]), two_groups(&[])] {
+        cluster.stop(2);
+        copy_in_place(&cluster.dir(2), &cluster.dir(NODES));
+        cluster.nodes.push(None);
+        // The copy then replaces the stopped original, whose machine returns.
+        for (first, second) in [(2, NODES), (NODES, 2)] {
+            cluster.start(first, &[]);
+            until("all voters count", || can_lose_a_voter(&cluster));
+            let announced = format!("127.0.0.1:{}", cluster.port(first));
+            until("the others know its address", || cluster.run(&["cluster"]).is_ok_and(|it| it.contains(&announced)));
+            let (status, log) = cluster.launch(second, &[]).map_or_else(|it| it, |mut it| (it.wait(), it.log_text()));
+            let cause = format!("running as this node, node 2 at 127.0.0.1:{}", cluster.ports[first].1);
+            assert!(status.code() == Some(1) && log.contains(&cause), "{status}: {log}");
+            until("it serves", || !Client::connect(cluster.port(first)).cmd("MSET a 1 b 1").is_error());
+            cluster.stop(first);
+        }
+    }
+}
+
+#[test]
+fn a_node_warns_of_another_clusters_invitation() {
+    let (mut cluster, other) = (Cluster::new(&[]), first_node(&[], &[], |_| ()));
+    for (invitation, warns) in [(cluster.invitation("invite"), false), (other.invitation("invite"), true)] {
+        cluster.stop(2);
+        cluster.start(2, &["--join", &invitation]);
+        assert_eq!(cluster.nodes[2].as_ref().unwrap().log_text().contains("ignoring the invitation"), warns);
+    }
 }
 
 fn can_lose_a_voter(cluster: &Cluster) -> bool {

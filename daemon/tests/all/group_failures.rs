@@ -146,7 +146,7 @@ fn a_node_that_restarts_without_a_root_quorum_serves_a_healthy_group() {
     let mut cluster = two_groups(&[]);
     // Group 0 needs only node 0 from now on, and the root group needs node 1 too.
     (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
-    tool(0, &["cluster", "alone", "--group", "0"], &[&cluster.dir(0)]);
+    tool(0, &["cluster", "alone", "--group", "0", "--discard-newer"], &[&cluster.dir(0)]);
     (0..2).for_each(|node| cluster.start(node, &[]));
     until("a write succeeds", || !Client::connect(cluster.port(1)).cmd("SET b 1").is_error());
     let (node_file, library) =

@@ -324,7 +324,7 @@ fn a_lost_quorum_is_reported_and_recovered_from_one_replica() {
         until("the others change a user", || !Client::connect(cluster.port(1)).cmd(lost).is_error());
     }
     (1..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
-    let recover_all = |node| tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(node)]);
+    let recover_all = |node| tool(0, &["cluster", "alone", "--group", "all", "--discard-newer"], &[&cluster.dir(node)]);
     std::fs::remove_dir_all(cluster.dir(2).join("groups/08192")).unwrap();
     assert!(recover_all(2).contains("no replica of the slots 8192-16383") && !recover_all(0).contains("no replica"));
     (0..2).for_each(|node| cluster.start(node, &[]));

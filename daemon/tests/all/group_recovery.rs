@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use corering_connect::Connection;
 use corering_engine::raft::store::RaftStore;
+use corering_engine::replication::TERM_GAP;
 use corering_engine::runtime::Host as _;
 use corering_engine::runtime::host::Machine;
 use corering_engine::{Engine, Keyspace};
@@ -44,7 +45,7 @@ fn a_voter_that_meets_the_recovered_node_first_waits_for_the_rest_of_its_quorum(
         cluster.stop(2);
         until("a write succeeds", || !Client::connect(cluster.port(0)).cmd("MSET a new b new").is_error());
         (0..2).for_each(|node| cluster.stop(node));
-        tool(0, &["cluster", "alone", "--group", groups], &[&cluster.dir(2)]);
+        tool(0, &["cluster", "alone", "--group", groups, "--discard-newer"], &[&cluster.dir(2)]);
         // Node 0 then waits for 16 s, in case the others start slowly.
         let flags = std::mem::replace(&mut cluster.flags, &["--groups-per-node", "0", "--failover", "4000"]);
         cluster.start(0, &[]);
@@ -68,26 +69,46 @@ fn a_voter_that_meets_the_recovered_node_first_waits_for_the_rest_of_its_quorum(
 }
 
 #[test]
-fn a_write_since_the_recovery_protects_its_replica_over_restarts_until_the_recovery_is_repeated() {
+fn newer_entries_protect_their_replica_until_they_are_discarded() {
     let mut cluster = two_groups(&[]);
-    (0..3).for_each(|node| cluster.stop(node));
-    let recover = |cluster: &Cluster| tool(0, &["cluster", "alone", "--group", "8192"], &[&cluster.dir(2)]);
-    recover(&cluster);
-    (0..2).for_each(|node| cluster.start(node, &[]));
-    // Clocks may differ by a second.
-    std::thread::sleep(std::time::Duration::from_millis(1500));
+    cluster.stop(2);
     until("a write succeeds", || !Client::connect(cluster.port(0)).cmd("SET a new").is_error());
     (0..2).for_each(|node| cluster.stop(node));
+    let dir = cluster.dir(2);
+    let recover = |flags: &[&str]| tool(0, &[&["cluster", "alone", "--group", "8192"], flags].concat(), &[&dir]);
+    // A repetition is no permission.
+    (0..2).for_each(|_| _ = recover(&[]));
     for node in [2, 0] {
         cluster.start(node, &[]);
     }
     let log = |cluster: &Cluster, node: usize| cluster.nodes[node].as_ref().unwrap().log_text();
-    until("node 0 puts node 2 off", || log(&cluster, 2).contains("has had a leader since the recovery"));
+    let objection = "node 0 has newer entries than the recovered replica, in the groups 8192.";
+    until("node 0 puts node 2 off", || log(&cluster, 2).contains(objection));
 
     cluster.stop(2);
-    recover(&cluster);
+    recover(&["--discard-newer"]);
     cluster.start(2, &[]);
     until("node 0 is rebuilt", || log(&cluster, 0).contains("by a snapshot"));
+}
+
+#[test]
+fn a_follower_of_a_recovered_replica_does_not_overwrite_newer_entries_either() {
+    let mut cluster = two_groups(&[]);
+    cluster.stop(2);
+    until("a write succeeds", || !Client::connect(cluster.port(0)).cmd("SET a new").is_error());
+    (0..2).for_each(|node| cluster.stop(node));
+    tool(0, &["cluster", "alone", "--group", "8192"], &[&cluster.dir(2)]);
+    std::fs::remove_dir_all(cluster.dir(1).join("groups/08192")).unwrap();
+    (1..3).for_each(|node| cluster.start(node, &[]));
+    let knows = || std::fs::read_to_string(cluster.dir(1).join("node")).unwrap().contains(r#""kept_entries":[[8192,"#);
+    until("node 1 follows", knows);
+    let term = || RaftStore::peek_record(&Machine::new(&cluster.dir(1).join("groups/08192"), false).ok()?.fs()).ok();
+    until("it has the replica", || term().is_some_and(|record| record.hard_state.term.0 >= TERM_GAP));
+    (1..3).for_each(|node| cluster.stop(node));
+    (0..2).for_each(|node| cluster.start(node, &[]));
+    until("node 0 puts node 1 off", || {
+        cluster.nodes[1].as_ref().unwrap().log_text().contains("node 0 has newer entries")
+    });
 }
 
 #[test]
@@ -100,7 +121,7 @@ fn a_follower_of_such_a_node_does_not_disturb_that_quorum_either() {
         admin(&cluster, &[step]);
     }
     (0..4).for_each(|node| cluster.nodes[node].take().unwrap().kill());
-    tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(2)]);
+    tool(0, &["cluster", "alone", "--group", "all", "--discard-newer"], &[&cluster.dir(2)]);
     (2..4).for_each(|node| cluster.start(node, &[]));
     until("a user is added", || !Client::connect(cluster.port(2)).cmd("ACL SETUSER minority").is_error());
     until("the learner follows", || {
@@ -130,7 +151,7 @@ fn the_root_group_is_recovered_on_a_node_without_the_first_group() {
         assert!(before.contains(r#""is_left_behind":false"#), "{before}");
         std::fs::write(identity, before.replace(r#""is_left_behind":false"#, r#""is_left_behind":true"#)).unwrap();
     }
-    tool(0, &["cluster", "alone", "--group", "root"], &[&cluster.dir(1)]);
+    tool(0, &["cluster", "alone", "--group", "root", "--discard-newer"], &[&cluster.dir(1)]);
     cluster.start(1, &[]);
     cluster.start(2, &[]);
     until("it gives group 8192 a quorum again", || {
@@ -190,7 +211,7 @@ fn a_recovered_group_gets_the_keyspaces_that_it_has_missed() {
         assert!(put(&db, created, b"b"));
         Client::connect(cluster.port(0)).ok("CACHE.LIMIT 0 NONE");
         (0..2).for_each(|node| cluster.stop(node));
-        tool(0, &["cluster", "alone", "--group", stale], &[&cluster.dir(2)]);
+        tool(0, &["cluster", "alone", "--group", stale, "--discard-newer"], &[&cluster.dir(2)]);
         (1..3).rev().for_each(|node| cluster.start(node, &[]));
         // Otherwise nodes 0 and 1 would be a quorum.
         until("node 1 is rebuilt", || {
@@ -272,8 +293,8 @@ fn of_two_nodes_that_were_made_the_only_voter_the_later_one_stops() {
 fn a_recovered_node_outlasts_the_rebuild_of_its_root_replica_and_the_move_of_its_group() {
     let mut cluster = two_groups(&[]);
     (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
-    tool(0, &["cluster", "alone", "--group", "root"], &[&cluster.dir(0)]);
-    tool(0, &["cluster", "alone", "--group", "0,8192"], &[&cluster.dir(1)]);
+    tool(0, &["cluster", "alone", "--group", "root", "--discard-newer"], &[&cluster.dir(0)]);
+    tool(0, &["cluster", "alone", "--group", "0,8192", "--discard-newer"], &[&cluster.dir(1)]);
     (0..2).for_each(|node| cluster.start(node, &[]));
     until("the lost node is removed", || cluster.run(&["cluster", "remove", "2"]).is_ok());
     std::fs::remove_dir_all(cluster.dir(2)).unwrap();

@@ -1,14 +1,15 @@
 //! What this process has seen of each group, and whether it may therefore follow a recovered replica. No I/O.
 //!
-//! Guards: a short loss of a leader, or a restart, does not count as a lost quorum. A group that has had
-//! a leader since the recovery is not overwritten. Only a leader that outlasts the meeting stops the
-//! recovered node, because a machine that was frozen wakes up with beliefs and frames from the past.
+//! Guards: a short loss of a leader, or a restart, does not count as a lost quorum. Only a leader that
+//! outlasts the meeting stops the recovered node, because a machine that was frozen wakes up with
+//! beliefs and frames from the past.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use corering_engine::raft::{Member, ReplicaId, Term};
-use corering_engine::replication::TERM_GAP;
+
+use super::kept_entries::recoveries;
 
 /// A longer gap between two observations means that the process was paused.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -29,7 +30,7 @@ impl Lineage {
         let voters = members.iter().filter(|member| member.is_voter);
         let is_sole_voter = voters.clone().map(|member| member.id).eq([own]);
         let voters = voters.map(|member| member.node.0).collect();
-        Lineage { group, recoveries: term.0 / TERM_GAP, voters, is_sole_voter }
+        Lineage { group, recoveries: recoveries(term), voters, is_sole_voter }
     }
 
     /// Whether this is the only voter after a recovery of which `other`, recovered as often, knows nothing. The
@@ -46,25 +47,12 @@ pub(super) enum Verdict {
     Follow,
     /// The group may yet elect a leader.
     Wait,
-    /// The group seems to have had a leader since the recovery.
-    Hold,
     /// The node with this number has led the group well after the meeting.
     Refuse(u16),
 }
 
-/// When a peer first named a recovered replica, and for how long it had known it then.
-#[derive(Clone, Copy)]
-pub(super) struct Meeting {
-    pub at: Instant,
-    pub age: Duration,
-    /// The own replica's log had a write from after the recovery. Unlike the history, that outlasts a restart.
-    pub has_later_write: bool,
-}
-
 struct OwnReplica {
     lineage: Lineage,
-    /// Since when it is known to have that number of recoveries.
-    since: Instant,
     /// When it was first seen open with that number. `None`: it is only stored.
     opened_at: Option<Instant>,
 }
@@ -72,6 +60,7 @@ struct OwnReplica {
 pub(super) struct LeaderHistory {
     /// How long a group gets to find a leader. Within half of it, a follower has forgotten a dead one.
     pub patience: Duration,
+    started_at: Instant,
     observed_at: Instant,
     /// The end of the last pause of this process.
     resumed_at: Option<Instant>,
@@ -83,9 +72,9 @@ pub(super) struct LeaderHistory {
 
 impl LeaderHistory {
     pub fn new(stored: impl Iterator<Item = Lineage>, patience: Duration, now: Instant) -> LeaderHistory {
-        let replicas = stored.map(|lineage| (lineage.group, OwnReplica { lineage, since: now, opened_at: None }));
+        let replicas = stored.map(|lineage| (lineage.group, OwnReplica { lineage, opened_at: None }));
         let (replicas, leaders) = (replicas.collect(), BTreeMap::new());
-        LeaderHistory { patience, observed_at: now, resumed_at: None, replicas, leaders }
+        LeaderHistory { patience, started_at: now, observed_at: now, resumed_at: None, replicas, leaders }
     }
 
     /// Precedes the other notes of each observation.
@@ -98,15 +87,8 @@ impl LeaderHistory {
 
     pub fn note_open(&mut self, lineage: Lineage, now: Instant) {
         let before = self.replicas.get(&lineage.group).filter(|own| own.lineage.recoveries == lineage.recoveries);
-        let (since, opened_at) = before.map_or((now, None), |own| (own.since, own.opened_at));
-        self.replicas.insert(lineage.group, OwnReplica { lineage, since, opened_at: opened_at.or(Some(now)) });
-    }
-
-    /// For a stored replica that was recovered on this node at that time.
-    pub fn note_recovery(&mut self, group: u16, recoveries: u64, at: Instant) {
-        if let Some(own) = self.replicas.get_mut(&group).filter(|own| own.lineage.recoveries == recoveries) {
-            own.since = own.since.min(at);
-        }
+        let opened_at = before.and_then(|own| own.opened_at).or(Some(now));
+        self.replicas.insert(lineage.group, OwnReplica { lineage, opened_at });
     }
 
     pub fn retain_replicas(&mut self, is_kept: impl Fn(u16) -> bool) {
@@ -117,14 +99,18 @@ impl LeaderHistory {
         if self.resumed_at.is_some_and(|resumed_at| at < resumed_at + self.patience / 2) {
             return;
         }
-        let last = self.leaders.entry((group, term.0 / TERM_GAP)).or_insert((node, at));
+        let last = self.leaders.entry((group, recoveries(term))).or_insert((node, at));
         *last = if at >= last.1 { (node, at) } else { *last };
     }
 
-    /// The replicas whose terms have jumped, each with a time by which that had happened.
-    pub fn recovered(&self) -> impl Iterator<Item = (&Lineage, Instant)> {
-        let recovered = self.replicas.values().filter(|own| own.lineage.recoveries > 0);
-        recovered.map(|own| (&own.lineage, own.since))
+    /// The replicas whose terms have jumped.
+    pub fn recovered(&self) -> impl Iterator<Item = &Lineage> {
+        self.replicas.values().map(|own| &own.lineage).filter(|lineage| lineage.recoveries > 0)
+    }
+
+    /// `None` if this node has no replica of the group.
+    pub fn recoveries(&self, group: u16) -> Option<u64> {
+        self.replicas.get(&group).map(|own| own.lineage.recoveries)
     }
 
     /// Whether this node has yet to follow that recovery. Without a replica there is nothing to overwrite, so
@@ -134,19 +120,18 @@ impl LeaderHistory {
         own.map_or(theirs.voters.len() == 1, |own| own.lineage.recoveries < theirs.recoveries)
     }
 
-    pub fn judge(&self, theirs: &Lineage, meeting: Meeting, now: Instant) -> Verdict {
+    /// `met_at`: when the peer first named that replica.
+    pub fn judge(&self, theirs: &Lineage, met_at: Instant, now: Instant) -> Verdict {
         if !self.is_behind(theirs) {
             return Verdict::Follow;
         }
         let own = self.replicas.get(&theirs.group);
         let earlier = self.leaders.range((theirs.group, 0)..(theirs.group, theirs.recoveries));
         let last = earlier.map(|(_, leader)| *leader).max_by_key(|(_, at)| *at);
-        let opened_at = own.map(|own| own.opened_at.unwrap_or(own.since));
+        let opened_at = own.map(|own| own.opened_at.unwrap_or(self.started_at));
         let searches_since = last.map(|(_, at)| at).max(opened_at).max(self.resumed_at);
         match last {
-            Some((leader, at)) if at >= meeting.at + self.patience / 2 => Verdict::Refuse(leader),
-            Some((_, at)) if meeting.at.duration_since(at) <= meeting.age => Verdict::Hold,
-            _ if meeting.has_later_write => Verdict::Hold,
+            Some((leader, at)) if at >= met_at + self.patience / 2 => Verdict::Refuse(leader),
             _ if searches_since.is_some_and(|at| now.duration_since(at) < self.patience) => Verdict::Wait,
             _ => Verdict::Follow,
         }
@@ -155,7 +140,9 @@ impl LeaderHistory {
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::{Follow, Hold, Refuse, Wait};
+    use corering_engine::replication::TERM_GAP;
+
+    use super::Verdict::{Follow, Refuse, Wait};
     use super::*;
 
     const PATIENCE: Duration = Duration::from_secs(5);
@@ -172,42 +159,29 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_recovery_dates_from_the_start_and_a_later_one_from_when_it_was_seen() {
-        let lineage = |group, recoveries| Lineage { group, recoveries, voters: vec![2], is_sole_voter: true };
-        let [start, later, last] = [0, 30, 60].map(|seconds| Instant::now() + Duration::from_secs(seconds));
-        let mut history =
-            LeaderHistory::new([lineage(0, 1), lineage(1, 0), lineage(2, 0)].into_iter(), PATIENCE, start);
-        for now in [later, last] {
-            [lineage(0, 1), lineage(1, 1), lineage(2, 0)].into_iter().for_each(|open| history.note_open(open, now));
-        }
-        assert_eq!(Vec::from_iter(history.recovered().map(|(it, since)| (it.group, since))), [(0, start), (1, later)]);
-    }
-
-    #[test]
     fn a_recovered_replica_is_followed_only_if_the_group_has_long_had_no_leader() {
         let (sole, three): (&[u16], &[u16]) = (&[2], &[2, 3, 4]);
         // In seconds since the start: the own replica's recoveries and opening, the last belief in a leader, a
-        // pause of this process, and the times of the recovery, the meeting and the verdict.
-        for (case, own, led_at, paused, voters, [recovered_at, met_at, now], expected) in [
-            ("it works", Some((0, Some(0))), Some(63), 0..0, sole, [60, 60, 63], Refuse(1)),
-            ("it has worked", Some((0, Some(0))), Some(63), 0..0, sole, [60, 60, 90], Refuse(1)),
-            ("it seems to work", Some((0, Some(0))), Some(62), 0..0, sole, [60, 60, 62], Hold),
-            ("a long outage, or a stopped clock", Some((0, Some(0))), Some(30), 0..0, sole, [20, 60, 90], Hold),
-            ("both have a quorum", Some((0, Some(0))), Some(63), 0..0, three, [20, 60, 63], Refuse(1)),
-            ("an outage from before the recovery", Some((0, Some(0))), Some(57), 0..0, sole, [58, 60, 60], Wait),
-            ("it is lost", Some((0, Some(0))), Some(50), 0..0, sole, [58, 60, 60], Follow),
-            ("it has just woken up", Some((0, Some(0))), Some(61), 10..60, sole, [20, 60, 64], Wait),
-            ("it was lost during the pause", Some((0, Some(0))), Some(61), 10..60, sole, [20, 60, 65], Follow),
-            ("it works after the pause", Some((0, Some(0))), Some(63), 10..60, sole, [20, 60, 63], Refuse(1)),
-            ("it has yet to open", Some((0, None)), None, 0..0, sole, [0, 1, 1], Wait),
-            ("it has opened slowly", Some((0, Some(58))), None, 0..0, sole, [0, 60, 60], Wait),
-            ("it cannot open", Some((0, None)), None, 0..0, sole, [0, 60, 60], Follow),
-            ("it is lost after a restart", Some((0, Some(0))), None, 0..0, sole, [0, 0, 5], Follow),
-            ("it follows already", Some((1, Some(59))), Some(60), 0..0, sole, [20, 50, 60], Follow),
-            ("no replica, and it works", None, Some(63), 0..0, sole, [20, 60, 63], Refuse(1)),
-            ("no replica, and a report is due", None, Some(59), 0..0, sole, [60, 60, 60], Wait),
-            ("no replica, after a restart", None, None, 0..0, sole, [0, 0, 0], Follow),
-            ("no replica, and both have a quorum", None, Some(63), 0..0, three, [20, 60, 63], Follow),
+        // pause of this process, and the times of the meeting and the verdict.
+        for (case, own, led_at, paused, voters, [met_at, now], expected) in [
+            ("it works", Some((0, Some(0))), Some(63), 0..0, sole, [60, 63], Refuse(1)),
+            ("it has worked", Some((0, Some(0))), Some(63), 0..0, sole, [60, 90], Refuse(1)),
+            ("it seems to work", Some((0, Some(0))), Some(62), 0..0, sole, [60, 62], Wait),
+            ("both have a quorum", Some((0, Some(0))), Some(63), 0..0, three, [60, 63], Refuse(1)),
+            ("a short outage", Some((0, Some(0))), Some(57), 0..0, sole, [60, 60], Wait),
+            ("it is lost", Some((0, Some(0))), Some(50), 0..0, sole, [60, 60], Follow),
+            ("it has just woken up", Some((0, Some(0))), Some(61), 10..60, sole, [60, 64], Wait),
+            ("it was lost during the pause", Some((0, Some(0))), Some(61), 10..60, sole, [60, 65], Follow),
+            ("it works after the pause", Some((0, Some(0))), Some(63), 10..60, sole, [60, 63], Refuse(1)),
+            ("it has yet to open", Some((0, None)), None, 0..0, sole, [1, 1], Wait),
+            ("it has opened slowly", Some((0, Some(58))), None, 0..0, sole, [60, 60], Wait),
+            ("it cannot open", Some((0, None)), None, 0..0, sole, [60, 60], Follow),
+            ("it is lost after a restart", Some((0, Some(0))), None, 0..0, sole, [0, 5], Follow),
+            ("it follows already", Some((1, Some(59))), Some(60), 0..0, sole, [50, 60], Follow),
+            ("no replica, and it works", None, Some(63), 0..0, sole, [60, 63], Refuse(1)),
+            ("no replica, and a report is due", None, Some(59), 0..0, sole, [60, 60], Wait),
+            ("no replica, after a restart", None, None, 0..0, sole, [0, 0], Follow),
+            ("no replica, and both have a quorum", None, Some(63), 0..0, three, [60, 63], Follow),
         ] {
             let start = Instant::now();
             let at = |seconds| start + Duration::from_secs(seconds);
@@ -229,12 +203,7 @@ mod tests {
                 }
                 history.note_leader(0, Term(TERM_GAP + 3), 2, at(time));
             }
-            let judge = |has_later_write| {
-                let meeting = Meeting { at: at(met_at), age: at(met_at) - at(recovered_at), has_later_write };
-                history.judge(&lineage(1, voters), meeting, at(now))
-            };
-            assert_eq!(judge(false), expected, "{case}");
-            assert!(matches!(judge(true), Hold | Refuse(_)) || !history.is_behind(&lineage(1, voters)), "{case}");
+            assert_eq!(history.judge(&lineage(1, voters), at(met_at), at(now)), expected, "{case}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use corering_engine::layout::{GROUPS_DIR, NODE_FILE};
 use corering_engine::raft::store::RaftStore;
-use corering_engine::replication::{TERM_GAP, has_replica, is_half_done, is_split, make_sole_voter, stored_slots};
+use corering_engine::replication::{has_replica, is_half_done, is_split, make_sole_voter, stored_slots};
 use corering_engine::runtime::Host;
 use corering_engine::runtime::host::Machine;
 use corering_engine::slots::{SLOTS, SlotRange};
@@ -13,9 +13,9 @@ use corering_engine::{Error, Options};
 use corering_exec::exit::{self, Failure};
 use corering_groups::GroupId;
 
+use super::kept_entries::KeptEntries;
 use super::survey::Survey;
 use crate::identity::NodeIdentity;
-use crate::invitation::now_ms;
 use crate::join::run_on_thread;
 use crate::node_dir::NodeDir;
 
@@ -41,12 +41,15 @@ pub fn stored_replicas(dir: &NodeDir) -> Result<BTreeMap<GroupId, Arc<dyn Host>>
 }
 
 /// Makes this node the only voter of the named groups. `all` names each of which it has a replica.
-pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<Vec<GroupId>, Failure> {
+/// With `discard_newer`, it may overwrite replicas that have newer entries.
+pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: bool) -> Result<Vec<GroupId>, Failure> {
     let lock = dir.exclude_node()?;
     if !crate::join::is_node(dir)? || !dir.join(NODE_FILE).exists() || !is_split(&dir.host()?.fs())? {
         return Err(Failure::usage(format!("{} does not belong to a cluster with several groups", dir.display())));
     }
     crate::join::check_directory(dir)?;
+    drop(lock);
+    let (mut lock, mut identity) = NodeIdentity::lock_and_load(dir)?;
     let stored = || stored_replicas(dir).map(|all| Vec::from_iter(all.into_keys().chain([GroupId::ROOT])));
     let known = Vec::from_iter(stored()?.iter().map(GroupId::to_string));
     if let Some(name) = names.iter().find(|name| **name != "all" && !known.iter().any(|known| known == *name)) {
@@ -55,7 +58,7 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<Vec<G
     }
     let is_named = |group: &GroupId| names.iter().any(|name| *name == "all" || *name == group.to_string());
     let (survey, mut done) = (Survey::take(dir)?, Vec::new());
-    let check = |group| survey.check(group, &*host_of(&dir.host()?, group)?);
+    let check = |group| survey.check(group, &*host_of(&dir.host()?, group)?, discard_newer);
     // A refusal should come before the first change.
     stored()?.into_iter().filter(is_named).try_for_each(check)?;
     for group in stored()?.into_iter().filter(is_named) {
@@ -67,7 +70,14 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<Vec<G
     }
     // A split in a replica's log adds another replica.
     while let Some(group) = stored()?.into_iter().find(|group| is_named(group) && !done.contains(group)) {
-        check(group).and_then(|()| Ok(convert(dir, group, options.clone())?)).map_err(|mut failure| {
+        let mut recover_group = || {
+            check(group)?;
+            // The conversion deletes the log.
+            note_kept(&mut identity.kept_entries, group, &*host_of(&dir.host()?, group)?, discard_newer)?;
+            identity.save(&mut lock)?;
+            Ok::<_, Failure>(convert(dir, group, options.clone())?)
+        };
+        recover_group().map_err(|mut failure| {
             if !done.is_empty() {
                 let done = Vec::from_iter(done.iter().map(GroupId::to_string)).join(", ");
                 failure.message += &format!(
@@ -85,17 +95,22 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options) -> Result<Vec<G
              with `corering stat`, and run this command with `--group {group}` on the newest"
         ));
     }
-    drop(lock);
-    let (mut lock, mut identity) = NodeIdentity::lock_and_load(dir)?;
     // The node would otherwise go on waiting for a snapshot of the group that it now leads.
     identity.needs_rebuild &= !done.contains(&GroupId::ROOT);
-    identity.recovered.retain(|(group, ..)| !done.contains(&GroupId(*group)));
-    for group in &done {
-        let term = RaftStore::peek_record(&host_of(&dir.host()?, *group)?.fs())?.hard_state.term;
-        identity.recovered.push((group.0, term.0 / TERM_GAP, now_ms()));
-    }
     identity.save(&mut lock)?;
     Ok(done)
+}
+
+fn note_kept(kept: &mut KeptEntries, group: GroupId, host: &dyn Host, discard_newer: bool) -> Result<(), Error> {
+    let fs = host.fs();
+    if discard_newer {
+        kept.keep_all(group.0, RaftStore::peek_record(&fs)?.hard_state.term);
+    } else if !is_half_done(host, &fs.root())? {
+        // Any other replica is better than one with an unreadable log.
+        let last = RaftStore::peek_intact_log(&fs).map(|log| log.last()).unwrap_or_default();
+        kept.keep(group.0, last);
+    }
+    Ok(())
 }
 
 fn check_log(group: GroupId, host: &dyn Host, options: &Options) -> Result<(), Failure> {

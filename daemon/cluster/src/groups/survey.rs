@@ -98,11 +98,11 @@ impl Survey {
     }
 
     /// Fails unless this replica may overwrite those that are running.
-    pub fn check(&self, group: GroupId, replica: &dyn Host) -> Result<(), Failure> {
+    pub fn check(&self, group: GroupId, replica: &dyn Host, discard_newer: bool) -> Result<(), Failure> {
         let members = Vec::from_iter(stored_members(replica)?.iter().map(|member| member.node));
         // Any running replica is better than one with an unreadable log.
         let last = last_entry(&replica.fs()).map_or(Some(LogId::default()), |last| last.map(|last| last.log_id));
-        self.objection(group, &members, last).map_or(Ok(()), |objection| {
+        self.objection(group, &members, last.filter(|_| !discard_newer)).map_or(Ok(()), |objection| {
             Err(Failure::new(exit::IN_USE, format!("refusing to overwrite the replicas of group {group}: {objection}")))
         })
     }

@@ -1,10 +1,11 @@
 //! Keeps the replicas that continue from `corering cluster alone --group` from overwriting a group that works.
 //!
 //! Guards: a node names such replicas before it sends any Raft frame, and in each health check, which
-//! spreads users and removals. A peer refuses both, or puts them off, as `leader_history.rs` decides.
-//! If a refused group still has only one voter, the node stops. Of two nodes that were made the only voter
-//! of one group, the one that has started later stops. Both sides keep their data.
-//! Does not: protect a group whose nodes were stopped before the recovery, and start one by one.
+//! spreads users and removals. A peer puts both off while it has newer entries than a recovery has kept,
+//! and otherwise does as `leader_history.rs` decides. If a refused group still has only one voter, the
+//! node stops. Of two nodes that were made the only voter of one group, the one that has started later
+//! stops. Both sides keep their data.
+//! Does not: compare logs after a recovery by an older release, which records no kept entry.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap};
@@ -14,19 +15,19 @@ use std::time::{Duration, Instant};
 
 use corering_engine::Error;
 use corering_engine::raft::store::RaftStore;
-use corering_engine::raft::{CLOCK_SKEW_MS_MAX, RaftGroup as _};
+use corering_engine::raft::{LogId, LogIndex, RaftGroup as _, Term};
 use corering_engine::replication::{is_half_done, last_entry};
 use corering_engine::runtime::Host;
 use corering_groups::GroupId;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
-use super::leader_history::{LeaderHistory, Lineage, Meeting, Verdict};
+use super::kept_entries::{KeptEntries, recoveries};
+use super::leader_history::{LeaderHistory, Lineage, Verdict};
 use super::recovery::stored_replicas;
 use super::survey::stored_members;
 use crate::control::{ControlEvent, ControlSender};
 use crate::identity::NodeIdentity;
-use crate::invitation::now_ms;
 use crate::node::Node;
 use crate::node_dir::NodeDir;
 use crate::protocol::Refusal;
@@ -39,14 +40,21 @@ const NAMED_MAX: usize = 64;
 const PATIENCE_MIN: Duration = Duration::from_secs(5);
 const PATIENCE_FAILOVERS: u32 = 4;
 
-/// The fields of a [`Lineage`], and for how many milliseconds the sender has known it.
-type Named = (u16, u64, Vec<u16>, bool, u64);
+const KEPT_ENTRIES_MAX: usize = 4 * NAMED_MAX;
+
+/// The fields of a [`Lineage`].
+type Named = (u16, u64, Vec<u16>, bool);
+/// Changes with the log of an open replica.
+type LogState = Option<(Term, LogIndex)>;
 
 /// This node's replicas whose terms have jumped, and its verdicts on those of others.
 pub(crate) struct Takeovers {
     history: Mutex<LeaderHistory>,
     /// By peer, group and recoveries. Only the first counts, so that the peer's restart changes no verdict.
-    meetings: Mutex<HashMap<(Fingerprint, u16, u64), Meeting>>,
+    meetings: Mutex<HashMap<(Fingerprint, u16, u64), Instant>>,
+    kept_entries: Mutex<KeptEntries>,
+    /// The last entry in the files of each group, as of that state.
+    last_entries: Mutex<HashMap<u16, (LogState, LogId)>>,
     pub node: OnceLock<Weak<Node>>,
     dir: NodeDir,
     control: ControlSender,
@@ -69,13 +77,24 @@ impl Takeovers {
         let started_at = Instant::now();
         let stored = stored_hosts(dir).into_iter().filter_map(read);
         let patience = PATIENCE_MIN.max(PATIENCE_FAILOVERS * failover);
-        let mut history = LeaderHistory::new(stored, patience, started_at);
-        for &(group, recoveries, unix_ms) in &identity.recovered {
-            let at = started_at.checked_sub(Duration::from_millis(now_ms().saturating_sub(unix_ms)));
-            history.note_recovery(group, recoveries, at.unwrap_or(started_at));
+        let (history, mut kept_entries) =
+            (LeaderHistory::new(stored, patience, started_at), identity.kept_entries.clone());
+        // The operator may have deleted a recovered replica.
+        kept_entries.retain_before(|group| history.recoveries(group).unwrap_or(0));
+        Takeovers {
+            history: Mutex::new(history),
+            meetings: Mutex::default(),
+            kept_entries: Mutex::new(kept_entries),
+            last_entries: Mutex::default(),
+            node: OnceLock::new(),
+            dir: dir.clone(),
+            control,
+            started_at,
         }
-        let (history, dir) = (Mutex::new(history), dir.clone());
-        Takeovers { history, meetings: Mutex::default(), node: OnceLock::new(), dir, control, started_at }
+    }
+
+    pub fn kept_entries(&self) -> KeptEntries {
+        self.kept_entries.lock().clone()
     }
 
     /// Must be called regularly.
@@ -103,18 +122,19 @@ impl Takeovers {
         history
     }
 
-    fn current(&self) -> Vec<(Lineage, Instant)> {
-        let mut all = Vec::from_iter(self.observe(Instant::now()).recovered().map(|(it, at)| (it.clone(), at)));
-        all.sort_by_key(|(lineage, _)| (lineage.group != GroupId::ROOT.0, lineage.voters.len()));
+    fn current(&self) -> Vec<Lineage> {
+        let mut all = Vec::from_iter(self.observe(Instant::now()).recovered().cloned());
+        all.sort_by_key(|lineage| (lineage.group != GroupId::ROOT.0, lineage.voters.len()));
         all.truncate(NAMED_MAX);
         all
     }
 
     pub fn add_to(&self, message: &mut Value) {
-        let name = |(it, at): (Lineage, Instant)| -> Named {
-            (it.group, it.recoveries, it.voters, it.is_sole_voter, at.elapsed().as_millis() as u64)
-        };
-        message["recovered"] = json!(Vec::from_iter(self.current().into_iter().map(name)));
+        let (current, mut kept) = (self.current(), self.kept_entries());
+        kept.retain_before(|group| current.iter().find(|it| it.group == group).map_or(0, |it| it.recoveries));
+        let name = |it: Lineage| -> Named { (it.group, it.recoveries, it.voters, it.is_sole_voter) };
+        message["recovered"] = json!(Vec::from_iter(current.into_iter().map(name)));
+        message["kept_entries"] = kept.to_json(KEPT_ENTRIES_MAX);
         message["running_ms"] = self.running_ms().into();
     }
 
@@ -123,36 +143,18 @@ impl Takeovers {
     }
 
     /// Objects to replicas that were recovered more often than this node's groups.
-    fn objection_to_later(&self, key: &Fingerprint, theirs: &[(Lineage, Duration)]) -> Option<Refusal> {
-        let id_of = |lineage: &Lineage| (*key, lineage.group, lineage.recoveries);
-        let is_new = |lineage: &Lineage| {
-            let is_behind = self.history.lock().is_behind(lineage);
-            is_behind && !self.meetings.lock().contains_key(&id_of(lineage))
-        };
-        // The logs are read without a lock.
-        let stored = LazyCell::new(|| stored_hosts(&self.dir));
-        let written = theirs.iter().filter(|(lineage, age)| {
-            is_new(lineage) && stored.get(&GroupId(lineage.group)).is_some_and(|host| has_write_within(&**host, *age))
-        });
-        let later_writes = Vec::from_iter(written.map(|(lineage, _)| id_of(lineage)));
+    fn objection_to_later(&self, key: &Fingerprint, theirs: &[Lineage]) -> Option<Refusal> {
         let now = Instant::now();
         let history = self.observe(now);
         let (mut meetings, mut working, mut waiting) = (self.meetings.lock(), Vec::new(), None);
-        for (lineage, age) in theirs.iter().filter(|(lineage, _)| history.is_behind(lineage)) {
-            let (group, id) = (GroupId(lineage.group), id_of(lineage));
-            let meet = || Meeting { at: now, age: *age, has_later_write: later_writes.contains(&id) };
-            match history.judge(lineage, *meetings.entry(id).or_insert_with(meet), now) {
+        for lineage in theirs.iter().filter(|lineage| history.is_behind(lineage)) {
+            let (group, id) = (GroupId(lineage.group), (*key, lineage.group, lineage.recoveries));
+            match history.judge(lineage, *meetings.entry(id).or_insert(now), now) {
                 Verdict::Follow => {}
                 Verdict::Wait => {
                     waiting.get_or_insert_with(|| {
                         format!("group {group} has {:?} to elect a leader first", history.patience)
                     });
-                }
-                Verdict::Hold => {
-                    waiting = Some(format!(
-                        "group {group} has had a leader since the recovery, and may still work. If its quorum is lost \
-                         for certain, stop the recovered node, and repeat `corering cluster alone`"
-                    ));
                 }
                 Verdict::Refuse(leader) => working.push((group, leader)),
             }
@@ -166,10 +168,38 @@ impl Takeovers {
         Some(Refusal::Refused(objection))
     }
 
+    /// Objects if a recovery has left out entries that this node has. The log decides, because a frame of
+    /// any node can make a replica's term jump.
+    fn objection_to_outdated(&self, node: &Node, theirs: &[Lineage], kept: &KeptEntries) -> Option<Refusal> {
+        let (open, stored) = (node.groups.replicas(), LazyCell::new(|| stored_hosts(&self.dir)));
+        let last_of = |lineage: &Lineage| {
+            self.history.lock().recoveries(lineage.group)?;
+            let status = open.iter().find(|it| it.group.0 == lineage.group).map(|it| it.raft.status());
+            let state = status.map(|status| (status.term, status.durable_index));
+            let known = self.last_entries.lock().get(&lineage.group).copied();
+            let is_current =
+                |(at, last): &(LogState, LogId)| *at == state || recoveries(last.term) >= lineage.recoveries;
+            known.filter(is_current).map(|(_, last)| last).or_else(|| {
+                let last = last_entry(&stored.get(&GroupId(lineage.group))?.fs()).ok()??.log_id;
+                self.last_entries.lock().insert(lineage.group, (state, last));
+                Some(last)
+            })
+        };
+        let newer = theirs.iter().filter(|it| last_of(it).is_some_and(|last| kept.lacks(it.group, last)));
+        let newer = Vec::from_iter(newer.map(|it| GroupId(it.group).to_string())).join(",");
+        let own = node.groups.own_node().map_or_else(|| "this node".to_owned(), |own| format!("node {own}"));
+        (!newer.is_empty()).then(|| {
+            Refusal::Wait(format!(
+                "{own} has newer entries than the recovered replica, in the groups {newer}. Recover those there instead. To \
+                 lose the entries, stop the recovered node, and repeat `corering cluster alone` with `--discard-newer`"
+            ))
+        })
+    }
+
     /// Objects if both nodes are the only voter of a group, by recoveries of which neither knew the other.
-    fn objection_to_twin(&self, theirs: &[(Lineage, Duration)], their_running_ms: u64) -> Option<Refusal> {
-        let is_twin = |own: &Lineage| own.is_sole_voter && theirs.iter().any(|(theirs, _)| theirs.is_twin_of(own));
-        let (own, _) = self.current().into_iter().find(|(own, _)| is_twin(own))?;
+    fn objection_to_twin(&self, theirs: &[Lineage], their_running_ms: u64) -> Option<Refusal> {
+        let is_twin = |own: &Lineage| own.is_sole_voter && theirs.iter().any(|theirs| theirs.is_twin_of(own));
+        let own = self.current().into_iter().find(is_twin)?;
         let verdict = if their_running_ms < self.running_ms() { HAS_LEADER } else { "was recovered twice" };
         let (group, voter) = (GroupId(own.group), own.voters[0]);
         Some(Refusal::Refused(format!("group {group} {verdict}: node {voter} is its only voter too")))
@@ -178,12 +208,12 @@ impl Takeovers {
     /// Stops this node if the error is a peer's [`objection`] to a group with one voter. With more,
     /// both sides have a quorum, and only the operator can choose.
     pub fn stop_at(&self, error: &io::Error) {
-        let is_refused = |(own, _): &(Lineage, Instant)| {
+        let is_refused = |own: &Lineage| {
             own.voters.len() == 1
                 && error.to_string().starts_with(&format!("group {} {HAS_LEADER}", GroupId(own.group)))
         };
         let recovered = if error.kind() == io::ErrorKind::PermissionDenied { self.current() } else { return };
-        let Some(group) = recovered.iter().find(|it| is_refused(it)).map(|(own, _)| GroupId(own.group)) else { return };
+        let Some(group) = recovered.iter().find(|it| is_refused(it)).map(|own| GroupId(own.group)) else { return };
         // This node may have the last replica of other groups.
         let remedy = if group.is_root() {
             "Unless a data group has lost its quorum, start this node with an empty directory and `--join`".to_owned()
@@ -195,8 +225,8 @@ impl Takeovers {
         };
         self.control.send(ControlEvent::NodeFailed(Error::invalid(format!(
             "{error}, so this node must not overwrite it after `corering cluster alone`. {remedy}. To overwrite the \
-             others' replicas instead, stop their nodes, repeat the command, start this node, and then start each of them \
-             once the one before it is in sync"
+             others' replicas instead, stop their nodes, repeat the command with `--discard-newer`, start this node, and then \
+             start each of them once the one before it is in sync"
         ))));
     }
 }
@@ -207,21 +237,15 @@ fn stored_hosts(dir: &NodeDir) -> BTreeMap<GroupId, Arc<dyn Host>> {
     stored_replicas(dir).unwrap_or_default().into_iter().chain(root).collect()
 }
 
-/// Whether the replica has a write that is younger than `age`, by more than clocks may differ.
-fn has_write_within(replica: &dyn Host, age: Duration) -> bool {
-    let since_ms = now_ms().saturating_sub(age.as_millis() as u64).saturating_add_signed(CLOCK_SKEW_MS_MAX);
-    last_entry(&replica.fs()).ok().flatten().is_some_and(|last| last.unix_ms > since_ms)
-}
-
 /// Objects if the group was recovered on another node as well, and has gained voters there.
-fn objection_to_late_twin(node: &Node, theirs: &[(Lineage, Duration)]) -> Option<Refusal> {
+fn objection_to_late_twin(node: &Node, theirs: &[Lineage]) -> Option<Refusal> {
     node.groups.replicas().into_iter().find_map(|replica| {
         let status = replica.raft.status();
         let leader = crate::members::leader(&status)?.node;
         let own = Lineage::new(replica.group.0, status.term, status.id, &status.members);
         // A follower of that peer still has the earlier voters, until it is rebuilt.
         let is_twin = |theirs: &Lineage| theirs.is_twin_of(&own) && theirs.voters != [leader.0];
-        (own.voters.len() > 1 && theirs.iter().any(|(theirs, _)| is_twin(theirs)))
+        (own.voters.len() > 1 && theirs.iter().any(is_twin))
             .then(|| Refusal::Refused(format!("group {} {HAS_LEADER}: node {leader} leads it", replica.group)))
     })
 }
@@ -229,14 +253,23 @@ fn objection_to_late_twin(node: &Node, theirs: &[(Lineage, Duration)]) -> Option
 /// Why this node does not accept the sender of this message, which has this key.
 pub(crate) fn objection(node: &Node, key: &Fingerprint, message: &Value) -> Option<Refusal> {
     let named: Vec<Named> = serde_json::from_value(message["recovered"].clone()).ok()?;
-    let theirs = Vec::from_iter(named.into_iter().map(|(group, recoveries, voters, is_sole_voter, age_ms)| {
-        (Lineage { group, recoveries, voters, is_sole_voter }, Duration::from_millis(age_ms))
-    }));
+    let to_lineage = |(group, recoveries, voters, is_sole_voter)| Lineage { group, recoveries, voters, is_sole_voter };
+    let theirs = Vec::from_iter(named.into_iter().map(to_lineage));
     if theirs.is_empty() {
         return None;
     }
-    let takeovers = &node.peers.takeovers;
-    objection_to_late_twin(node, &theirs)
+    let (takeovers, mut kept) = (&node.peers.takeovers, KeptEntries::from_json(&message["kept_entries"]));
+    let objection = objection_to_late_twin(node, &theirs)
         .or_else(|| takeovers.objection_to_twin(&theirs, message["running_ms"].as_u64()?))
-        .or_else(|| takeovers.objection_to_later(key, &theirs))
+        .or_else(|| takeovers.objection_to_later(key, &theirs));
+    if matches!(objection, Some(Refusal::Refused(_))) {
+        return objection;
+    }
+    let objection = takeovers.objection_to_outdated(node, &theirs, &kept).or(objection);
+    if objection.is_none() {
+        // This node may come to lead those groups.
+        kept.retain_before(|group| takeovers.history.lock().recoveries(group).map_or(0, |_| u64::MAX));
+        takeovers.kept_entries.lock().merge(kept);
+    }
+    objection
 }
