@@ -241,13 +241,18 @@ mod tests {
     fn a_chain_or_cycle_of_a_hundred_thousand_is_checked_quickly() {
         let row: Vec<_> = (1..100_000).map(|n| wait(n, &[n + 1], n)).collect();
         let mut detector = DeadlockDetector::default();
-        let began = std::time::Instant::now();
+        // In hundredths of a second. Wall time would depend on the machine's load.
+        let user_time = || -> u64 {
+            let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
+            stat.rsplit_once(')').unwrap().1.split_whitespace().nth(11).unwrap().parse().unwrap()
+        };
+        let began = user_time();
         detector.detect(&row);
         assert_eq!(detector.detect(&row), []);
         let ring: Vec<_> = row.iter().cloned().chain([wait(100_000, &[1], 0)]).collect();
         detector.detect(&ring);
         let victims = detector.detect(&ring);
         assert_eq!((sessions(&victims), victims[0].cycle.len()), (vec![99_999], 100_000));
-        assert!(began.elapsed().as_secs() < 20, "{:?}", began.elapsed());
+        assert!(user_time() - began < 2000, "{}", user_time() - began);
     }
 }
