@@ -76,8 +76,10 @@ fn newer_entries_protect_their_replica_until_they_are_discarded() {
     (0..2).for_each(|node| cluster.stop(node));
     let dir = cluster.dir(2);
     let recover = |flags: &[&str]| tool(0, &[&["cluster", "alone", "--group", "8192"], flags].concat(), &[&dir]);
-    // A repetition is no permission.
-    (0..2).for_each(|_| _ = recover(&[]));
+    // Neither an earlier permission counts, nor a repetition.
+    for flags in [&["--discard-newer"][..], &[], &[]] {
+        recover(flags);
+    }
     for node in [2, 0] {
         cluster.start(node, &[]);
     }
@@ -100,7 +102,7 @@ fn a_follower_of_a_recovered_replica_does_not_overwrite_newer_entries_either() {
     tool(0, &["cluster", "alone", "--group", "8192"], &[&cluster.dir(2)]);
     std::fs::remove_dir_all(cluster.dir(1).join("groups/08192")).unwrap();
     (1..3).for_each(|node| cluster.start(node, &[]));
-    let knows = || std::fs::read_to_string(cluster.dir(1).join("node")).unwrap().contains(r#""kept_entries":[[8192,"#);
+    let knows = || std::fs::read_to_string(cluster.dir(1).join("node")).unwrap().contains(r#""last":[[8192,"#);
     until("node 1 follows", knows);
     let term = || RaftStore::peek_record(&Machine::new(&cluster.dir(1).join("groups/08192"), false).ok()?.fs()).ok();
     until("it has the replica", || term().is_some_and(|record| record.hard_state.term.0 >= TERM_GAP));

@@ -13,50 +13,62 @@ pub(super) fn recoveries(term: Term) -> u64 {
     term.0 / TERM_GAP
 }
 
-/// By group, and by the number of recoveries before the entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct KeptEntries(BTreeMap<(u16, u64), LogId>);
+pub(crate) struct KeptEntries {
+    /// By group, and by the number of recoveries before the entry.
+    last: BTreeMap<(u16, u64), LogId>,
+    /// By group: the number of the one recovery that may overwrite newer entries.
+    discarding: BTreeMap<u16, u64>,
+}
 
 impl KeptEntries {
     /// For a recovery from a log that ends with `last`.
     pub fn keep(&mut self, group: u16, last: LogId) {
-        self.0.insert((group, recoveries(last.term)), last);
+        self.last.insert((group, recoveries(last.term)), last);
     }
 
-    /// For a recovery in `term` that may overwrite any replica.
-    pub fn keep_all(&mut self, group: u16, term: Term) {
-        for count in 1..=recoveries(term) + 1 {
-            self.keep(group, LogId { term: Term(count * TERM_GAP - 1), index: LogIndex(u64::MAX) });
-        }
+    /// Sets whether the recovery of a replica in `term` may overwrite newer entries.
+    pub fn set_discarding(&mut self, group: u16, term: Term, discards: bool) {
+        self.discarding.remove(&group);
+        self.discarding.extend(discards.then_some((group, recoveries(term) + 1)));
     }
 
-    /// Whether a log that ends with `last` has entries that a recovery has left out.
-    pub fn lacks(&self, group: u16, last: LogId) -> bool {
-        self.0.get(&(group, recoveries(last.term))).is_some_and(|kept| last > *kept)
+    /// Whether a log that ends with `last` must outlast the group's recovery with this number.
+    pub fn protects(&self, group: u16, recovery: u64, last: LogId) -> bool {
+        self.discarding.get(&group) != Some(&recovery)
+            && self.last.get(&(group, recoveries(last.term))).is_some_and(|kept| last > *kept)
     }
 
     pub fn merge(&mut self, other: KeptEntries) {
-        for (key, last) in other.0 {
-            self.0.entry(key).and_modify(|own| *own = last.max(*own)).or_insert(last);
-        }
+        merge_highest(&mut self.last, other.last);
+        merge_highest(&mut self.discarding, other.discarding);
     }
 
-    /// Drops the entries from after `count(group)` recoveries or more.
+    /// Keeps what concerns the first `count(group)` recoveries.
     pub fn retain_before(&mut self, count: impl Fn(u16) -> u64) {
-        self.0.retain(|(group, before), _| *before < count(*group));
+        self.last.retain(|(group, before), _| *before < count(*group));
+        self.discarding.retain(|group, recovery| *recovery <= count(*group));
     }
 
     pub fn to_json(&self, count_max: usize) -> Value {
-        self.0.iter().take(count_max).map(|((group, _), last)| json!([group, last.term.0, last.index.0])).collect()
+        let last = self.last.iter().take(count_max).map(|((group, _), last)| (group, last.term.0, last.index.0));
+        json!({ "last": Vec::from_iter(last), "discarding": Vec::from_iter(&self.discarding) })
     }
 
     /// Older releases store and send none.
     pub fn from_json(value: &Value) -> KeptEntries {
-        let mut kept = KeptEntries::default();
-        for (group, term, index) in serde_json::from_value::<Vec<_>>(value.clone()).unwrap_or_default() {
+        let discarding: Vec<(u16, u64)> = serde_json::from_value(value["discarding"].clone()).unwrap_or_default();
+        let mut kept = KeptEntries { last: BTreeMap::new(), discarding: discarding.into_iter().collect() };
+        for (group, term, index) in serde_json::from_value::<Vec<_>>(value["last"].clone()).unwrap_or_default() {
             kept.keep(group, LogId { term: Term(term), index: LogIndex(index) });
         }
         kept
+    }
+}
+
+fn merge_highest<K: Ord, V: Ord + Copy>(own: &mut BTreeMap<K, V>, other: BTreeMap<K, V>) {
+    for (key, value) in other {
+        own.entry(key).and_modify(|own| *own = value.max(*own)).or_insert(value);
     }
 }
 
@@ -84,21 +96,21 @@ mod tests {
             (7, entry(2 * TERM_GAP + 4, 9000), false),
             (8, entry(4, 51), false),
         ] {
-            assert_eq!(kept.lacks(group, last), is_newer, "{group}, {last:?}");
+            assert_eq!(kept.protects(group, 2, last), is_newer, "{group}, {last:?}");
         }
     }
 
     #[test]
     fn the_permission_to_overwrite_spreads_and_ends_with_its_recovery() {
-        let (mut cautious, mut permitted) = (KeptEntries::default(), KeptEntries::default());
-        cautious.keep(7, entry(3, 50));
-        permitted.keep_all(7, Term(TERM_GAP + 3));
-        let earlier = cautious.clone();
-        cautious.merge(permitted.clone());
-        permitted.merge(earlier);
-        assert_eq!(cautious, permitted);
-        assert!(!permitted.lacks(7, entry(9, 99)) && !permitted.lacks(7, entry(TERM_GAP + 9, 99)));
-        permitted.retain_before(|_| 0);
-        assert_eq!(permitted, KeptEntries::default());
+        let (mut recovered, mut follower) = (KeptEntries::default(), KeptEntries::default());
+        recovered.keep(7, entry(3, 50));
+        recovered.set_discarding(7, Term(3), true);
+        follower.merge(KeptEntries::from_json(&recovered.to_json(usize::MAX)));
+        assert_eq!([1, 2].map(|recovery| follower.protects(7, recovery, entry(3, 51))), [false, true]);
+        // The first command was interrupted.
+        recovered.set_discarding(7, Term(3), false);
+        assert!(recovered.protects(7, 1, entry(3, 51)));
+        follower.retain_before(|_| 0);
+        assert_eq!(follower, KeptEntries::default());
     }
 }

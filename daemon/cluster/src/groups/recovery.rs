@@ -103,9 +103,8 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
 
 fn note_kept(kept: &mut KeptEntries, group: GroupId, host: &dyn Host, discard_newer: bool) -> Result<(), Error> {
     let fs = host.fs();
-    if discard_newer {
-        kept.keep_all(group.0, RaftStore::peek_record(&fs)?.hard_state.term);
-    } else if !is_half_done(host, &fs.root())? {
+    kept.set_discarding(group.0, RaftStore::peek_record(&fs)?.hard_state.term, discard_newer);
+    if !is_half_done(host, &fs.root())? {
         // Any other replica is better than one with an unreadable log.
         let last = RaftStore::peek_intact_log(&fs).map(|log| log.last()).unwrap_or_default();
         kept.keep(group.0, last);

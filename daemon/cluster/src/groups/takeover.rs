@@ -138,7 +138,7 @@ impl Takeovers {
         message["running_ms"] = self.running_ms().into();
     }
 
-    fn running_ms(&self) -> u64 {
+    pub fn running_ms(&self) -> u64 {
         self.started_at.elapsed().as_millis() as u64
     }
 
@@ -185,7 +185,8 @@ impl Takeovers {
                 Some(last)
             })
         };
-        let newer = theirs.iter().filter(|it| last_of(it).is_some_and(|last| kept.lacks(it.group, last)));
+        let newer =
+            theirs.iter().filter(|it| last_of(it).is_some_and(|last| kept.protects(it.group, it.recoveries, last)));
         let newer = Vec::from_iter(newer.map(|it| GroupId(it.group).to_string())).join(",");
         let own = node.groups.own_node().map_or_else(|| "this node".to_owned(), |own| format!("node {own}"));
         (!newer.is_empty()).then(|| {
