@@ -2,41 +2,78 @@
 //!
 //! Guards: a peer accepts a new process only if no other answers at the node's present address. It would
 //! otherwise send frames to one process, and requests to the other. A process that is refused stops.
+//! If the peers have accepted different ones, the older stays. One whose replica a copy has replaced is rebuilt.
 //! Does not: notice processes of older releases, which do not name themselves when they send frames.
 
 use std::io::{self, ErrorKind};
+use std::time::{Duration, Instant};
 
 use corering_engine::Error;
+use corering_engine::raft::{LogIndex, Member, RaftGroup as _};
 use serde_json::{Value, json};
 
 use super::control::ControlEvent;
+use super::members;
 use super::node::Node;
 use super::peers::PeerDirectory;
 use super::protocol::{self, Refusal};
 use super::tls::Fingerprint;
 
 const IS_RUNNING: &str = "another process is running as this node";
+/// How long the older process is put off, in case another peer refuses the younger one.
+const OLDER_WAITS: Duration = Duration::from_secs(5);
+/// Health checks overtake each other for a shorter time.
+const REPLACED_AFTER: Duration = Duration::from_secs(3);
+
+/// A node's reply: which process it is.
+pub(super) fn answer(peers: &PeerDirectory) -> Value {
+    json!({ "run": peers.run, "running_ms": peers.takeovers.running_ms() })
+}
 
 /// Why the trusted sender of this request must not act as the node with its key.
 pub(super) fn objection(peers: &PeerDirectory, key: &Fingerprint, request: &Value) -> Option<Refusal> {
     let run = request["run"].as_u64().filter(|run| peers.peer(key).accepted_run != Some(*run))?;
     let number = peers.node_id_by_key(key)?;
     let address = peers.find(number)?.cluster_address;
-    if !ask_run(peers, &address, key).is_ok_and(|other| other != Some(run)) {
+    let Some(other) = ask(peers, &address, key).ok().filter(|other| other["run"] != run) else {
         peers.update_peer(key, |peer| peer.accepted_run = Some(run));
         return None;
+    };
+    let cause = format!("{IS_RUNNING}, node {number} at {address}");
+    if request["running_ms"].as_u64() > other["running_ms"].as_u64() {
+        let waiting = peers.peer(key).waiting_run.filter(|(waiting, _)| *waiting == run);
+        let since = waiting.map_or_else(Instant::now, |(_, since)| since);
+        peers.update_peer(key, |peer| peer.waiting_run = Some((run, since)));
+        if since.elapsed() < OLDER_WAITS {
+            return Some(Refusal::Wait(cause));
+        }
     }
     tracing::warn!("refusing a second process with the directory of node {number}, which is running at {address}");
-    Some(Refusal::Refused(format!("{IS_RUNNING}, node {number} at {address}")))
+    Some(Refusal::Refused(cause))
 }
 
-/// The process at this address, if it has this key. `None`: it runs an older release.
-fn ask_run(peers: &PeerDirectory, address: &str, key: &Fingerprint) -> io::Result<Option<u64>> {
+/// The [`answer`] of the process at this address, if it has this key. It is null for an older release.
+fn ask(peers: &PeerDirectory, address: &str, key: &Fingerprint) -> io::Result<Value> {
     let mut stream = peers.connect(address, key, peers.dial_timeout)?;
     let proofs = peers.removals().proofs(&peers.first_secret, [&peers.tls.fingerprint, key]);
     match protocol::call(&mut stream, &json!({ "want": "run", "proofs": proofs })) {
-        Err(error) if protocol::is_unknown_request(&error) => Ok(None),
-        reply => Ok(reply?["run"].as_u64()),
+        Err(error) if protocol::is_unknown_request(&error) => Ok(Value::Null),
+        reply => reply,
+    }
+}
+
+/// Takes the members that the root group's leader has listed. It sends nothing to a replica that it has replaced.
+pub(super) fn rebuild_if_replaced(node: &Node, leader: &Fingerprint, commit_index: LogIndex, listed: &[Member]) {
+    let status = node.root_group.status();
+    let has_place = |own: &Member| listed.iter().any(|it| it.node == own.node);
+    let is_replaced = status.leader.is_none()
+        && commit_index >= status.log_range.1
+        && listed.iter().all(|it| it.id != status.id)
+        && members::own_member(&status).is_some_and(has_place);
+    let since = is_replaced.then(|| node.peers.peer(leader).lists_copy_since.unwrap_or_else(Instant::now));
+    node.peers.update_peer(leader, |peer| peer.lists_copy_since = since);
+    if since.is_some_and(|since| since.elapsed() > REPLACED_AFTER) {
+        node.control.send(ControlEvent::NeedsRebuild);
     }
 }
 

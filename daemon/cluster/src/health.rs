@@ -106,7 +106,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
 }
 
 /// A node that stores no entries must still find the leaders that have joined meanwhile.
-fn record_members(node: &Node, message: &Value) {
+fn record_members(node: &Node, from: &Fingerprint, message: &Value) {
     let Ok((commit_index, members)) = serde_json::from_value::<ListedMembers>(message["members"].clone()) else {
         return;
     };
@@ -114,7 +114,9 @@ fn record_members(node: &Node, message: &Value) {
         let info = NodeInfo::from_json(place.map_or(&message["about"], |place| &message["others"][place]))?;
         Some(Member { id: ReplicaId(id), node: NodeId(node), is_voter, metadata: info.to_bytes().into() })
     });
-    node.root_group.note_members(LogIndex(commit_index), members.collect());
+    let members = Vec::from_iter(members);
+    duplicates::rebuild_if_replaced(node, from, LogIndex(commit_index), &members);
+    node.root_group.note_members(LogIndex(commit_index), members);
 }
 
 pub(super) fn nodes_where(node: &Node, holds: impl Fn(PeerState) -> bool) -> Vec<NodeId> {
@@ -228,7 +230,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     }
     peers.update_peer(from, |peer| (peer.run, peer.accepted_run) = (run, run));
     drain::end_if_restarted(node, from, run);
-    record_members(node, message);
+    record_members(node, from, message);
     relay::record_versions(node, &message["rights"]);
     peers.record_greeting(from, message);
     let numbers = |name: &str| serde_json::from_value::<Vec<u16>>(message[name].clone()).unwrap_or_default();

@@ -5,7 +5,7 @@
 //! snapshot at the next start; or a complete node.
 
 use std::io;
-use std::net::{IpAddr, Shutdown, TcpStream, UdpSocket};
+use std::net::{Shutdown, TcpStream};
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
@@ -15,7 +15,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use corering_engine::layout::{
     KEYRING_FILE, LOCK_FILE, MEMBER_FILE, NODE_FILE, RESTORING_FILE, SUPERBLOCK_FILE, UNFINISHED_NODE_FILE,
 };
-use corering_engine::raft::{Algorithm, Bootstrap, FeatureLevel, LogId, Member, RaftGroup as _, ReplicaId};
+use corering_engine::raft::{Algorithm, Bootstrap, FeatureLevel, LogId, Member, ReplicaId};
 use corering_engine::replication::{has_replica, make_standalone, receive_snapshot};
 use corering_engine::runtime::host::Machine;
 use corering_engine::runtime::net::{allow_stalls, connect};
@@ -36,17 +36,17 @@ use super::listener::set_timeouts;
 use super::node::Node;
 use super::node_dir::NodeDir;
 use super::node_info::{NodeInfo, VERSION, format_address};
+use super::protocol;
 use super::removals::Removals;
 use super::shared_secret::SharedSecret;
 use super::tls::{NodeTls, OutgoingStream};
 use super::transfer::SnapshotTransfer;
-use super::{members, protocol};
 
 /// How long a node tries to join. The inviting node may be starting, or the cluster may have no
 /// leader.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub const REMOVED: &str = "this node was removed from its cluster. To add it again, start it with an empty directory \
     and a new invitation (`corering cluster invite`). To serve its old data separately, run `corering cluster alone`, \
@@ -74,7 +74,7 @@ impl AdvertisedAddresses {
         self.host.as_deref().ok_or_else(|| Failure::usage(missing))
     }
 
-    fn node_info(&self, host: &str, tls: &NodeTls) -> NodeInfo {
+    pub(super) fn node_info(&self, host: &str, tls: &NodeTls) -> NodeInfo {
         NodeInfo {
             client_address: format_address(host, self.port),
             cluster_address: format_address(host, self.cluster_port),
@@ -477,91 +477,6 @@ fn apply_join_reply(
     identity.peers.retain(|peer| peer.key != tls.fingerprint);
     let id = new_replica_id();
     Some(Member { id, node, is_voter: false, metadata: own_info(addresses, tls, stream).ok()?.to_bytes().into() })
-}
-
-/// At startup, notifies the other nodes if this one has a new address, role or version, or is no
-/// longer drained. Retries on a background thread until the leader has applied the update.
-pub fn announce_node_info(node: &Arc<Node>, addresses: &AdvertisedAddresses) {
-    let Some(listed) = listed_info(node) else {
-        let (node, addresses) = (Arc::clone(node), addresses.clone());
-        return spawn_announcer(move || announce_unlisted(&node, &addresses));
-    };
-    let old_host = listed.cluster_address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
-    let is_address_gone = old_host
-        .parse::<IpAddr>()
-        .is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable));
-    // Without a host in the settings, the node keeps its address as long as the machine has it.
-    let host = addresses.host.clone().or_else(|| (!is_address_gone).then(|| old_host.to_owned()));
-    if host.as_ref().is_some_and(|host| addresses.node_info(host, &node.peers.tls) == listed) {
-        return node.peers.set_own_info(listed);
-    }
-    let (node, addresses) = (Arc::clone(node), addresses.clone());
-    spawn_announcer(move || {
-        announce(&node, &addresses.node_info(&host.unwrap_or_else(|| await_own_host(&node)), &node.peers.tls));
-    });
-}
-
-fn listed_info(node: &Node) -> Option<NodeInfo> {
-    members::own_member(&node.root_group.status()).and_then(NodeInfo::from_member)
-}
-
-fn spawn_announcer(work: impl FnOnce() + Send + 'static) {
-    if let Err(error) = std::thread::Builder::new().name("corering-moved".to_owned()).spawn(work) {
-        tracing::warn!(%error, "cannot announce this node's address; the other nodes may not find it");
-    }
-}
-
-/// A node gets its own entry through the log, and so never if it has joined under a wrong address. Its
-/// greetings then show the leader where to send the log.
-fn announce_unlisted(node: &Node, addresses: &AdvertisedAddresses) {
-    let info = addresses.node_info(&addresses.host.clone().unwrap_or_else(|| await_own_host(node)), &node.peers.tls);
-    node.peers.set_own_info(info.clone());
-    loop {
-        match listed_info(node) {
-            Some(listed)
-                if (&listed.client_address, &listed.cluster_address)
-                    == (&info.client_address, &info.cluster_address) =>
-            {
-                return;
-            }
-            Some(_) => return announce(node, &info),
-            None => std::thread::sleep(RETRY_INTERVAL),
-        }
-    }
-}
-
-fn announce(node: &Node, info: &NodeInfo) {
-    node.peers.set_own_info(info.clone());
-    let may_be_dropped = || info.slot_port.is_some() && node.root_group.feature_level() < FeatureLevel::GROUPS;
-    let must_repeat = may_be_dropped();
-    while !try_update_info(node, info) {
-        std::thread::sleep(RETRY_INTERVAL);
-    }
-    // A leader of an older release drops the slot port.
-    while must_repeat && (may_be_dropped() || !try_update_info(node, info)) {
-        std::thread::sleep(RETRY_INTERVAL);
-    }
-    tracing::info!("the cluster has updated this node's entry; its address is {}", info.client_address);
-}
-
-/// Waits until another node is reachable and returns the local address of that connection.
-fn await_own_host(node: &Node) -> String {
-    loop {
-        let local = |(_, other): &(_, NodeInfo)| node.peers.reach(other).ok()?.get_ref().local_addr().ok();
-        if let Some(address) = node.peers.others().iter().find_map(local) {
-            return address.ip().to_canonical().to_string();
-        }
-        std::thread::sleep(RETRY_INTERVAL);
-    }
-}
-
-fn try_update_info(node: &Node, info: &NodeInfo) -> bool {
-    let status = node.root_group.status();
-    if status.leader == Some(status.id) {
-        return members::update_node_info(&*node.root_group, info, Some(node.peers.run)).is_ok();
-    }
-    let request = json!({ "want": "move", "about": info.to_json(), "run": node.peers.run });
-    node.peers.others().iter().any(|(_, other)| node.peers.call(other, &request).is_ok())
 }
 
 /// Converts the directory of a stopped node into a standalone database. The node never rejoins.

@@ -9,6 +9,7 @@
 #![deny(unsafe_code)]
 
 pub mod access;
+pub mod announcer;
 pub mod catalog;
 pub mod chaos;
 mod chunks;

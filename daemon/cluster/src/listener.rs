@@ -138,7 +138,7 @@ fn handle_request(
         Some("shutdown") => {
             shutdown::handle_request(node, request, |reply| protocol::write_message(&mut stream, reply))
         }
-        Some("run") => protocol::write_message(&mut stream, &json!({ "run": node.peers.run })),
+        Some("run") => protocol::write_message(&mut stream, &duplicates::answer(&node.peers)),
         Some("move") => {
             if let Some(objection) = duplicates::objection(&node.peers, key, request) {
                 return protocol::write_message(&mut stream, &objection.to_json());

@@ -14,6 +14,7 @@ use corering_exec::exit::Failure;
 use corering_groups::GroupId;
 
 use super::access::Protection;
+use super::announcer::Announcer;
 use super::node::Node;
 use super::node_info::NodeInfo;
 use super::tls::Fingerprint;
@@ -124,12 +125,14 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
         members: roles(&node.root_group.status()),
     };
     let run = move || {
+        let mut announcer = Announcer::default();
         loop {
             let status = monitor.node.root_group.status();
             // This notes where the log ends, by which a later report judges the replicas.
             monitor.node.root.unready(&status);
             monitor.node.on_monitor_tick.get().inspect(|handle| handle(&monitor.node));
             monitor.node.peers.takeovers.tick();
+            announcer.tick(&monitor.node, &status);
             monitor.start_checks(&status);
             monitor.log_members(&status);
             monitor.log_problems(&status);

@@ -87,6 +87,10 @@ pub struct PeerState {
     pub run: Option<u64>,
     /// The process that was last found to be the only one with its key.
     pub(crate) accepted_run: Option<u64>,
+    /// The last process with its key that was put off, and since when.
+    pub(crate) waiting_run: Option<(u64, std::time::Instant)>,
+    /// Since when it has led with another replica in the place of this node's.
+    pub(crate) lists_copy_since: Option<std::time::Instant>,
     /// It stores entries, but does not know yet whether its tables are intact.
     pub(crate) is_opening: bool,
     pub(crate) has_damaged_root: bool,
@@ -241,6 +245,10 @@ impl PeerDirectory {
         update(self.peers.lock().entry(*key).or_default());
     }
 
+    pub(super) fn own_info(&self) -> Option<NodeInfo> {
+        self.own_info.lock().clone()
+    }
+
     pub fn set_own_info(&self, info: NodeInfo) {
         *self.own_info.lock() = Some(info);
     }
@@ -260,9 +268,8 @@ impl PeerDirectory {
     /// This node's greeting for the node with this key, for a request or a reply.
     pub fn greeting(&self, to: &Fingerprint) -> Value {
         let (access, key) = (self.access.get(), &self.tls.fingerprint);
-        let own_info = self.own_info.lock().clone();
         json!({
-            "about": own_info.or_else(|| Some(self.find_listed(key)?.1)).map(|info| info.to_json()),
+            "about": self.own_info().or_else(|| Some(self.find_listed(key)?.1)).map(|info| info.to_json()),
             "run": self.run,
             "protection": access.protection().to_json(),
             "users": access.digest(&self.first_secret),

@@ -14,7 +14,7 @@ use corering_cluster::node::{Node, NodeConfig};
 use corering_cluster::node_dir::NodeDir;
 use corering_cluster::shared_secret::SharedSecret;
 use corering_cluster::status::Cluster;
-use corering_cluster::{chaos, join, leadership_transfer, listener, monitor};
+use corering_cluster::{announcer, chaos, join, leadership_transfer, listener, monitor};
 use corering_engine::Engine;
 use corering_exec::config::Settings;
 use corering_exec::exit;
@@ -123,7 +123,7 @@ pub fn run(program: &mut ProcessState) -> Result<(), Failure> {
     })?;
     metrics.set_node(Arc::downgrade(&node), settings.dir.clone());
     listener::start(cluster_listeners, &node, admin::run_forwarded)?;
-    join::announce_node_info(&node, &addresses);
+    announcer::describe_node(&node, &addresses);
     join::warn_of_foreign_invitation(&node, settings.join.as_deref().unwrap_or_default());
     monitor::start(&node, settings.join.as_deref().and_then(join::seed_address).map(str::to_owned))?;
     let (threads, listening_on) = start_threads(program, &node)?;

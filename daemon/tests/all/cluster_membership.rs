@@ -96,9 +96,13 @@ fn a_copy_of_a_running_node_exits_wherever_that_has_moved() {
         cluster.stop(2);
         copy_in_place(&cluster.dir(2), &cluster.dir(NODES));
         cluster.nodes.push(None);
-        // The copy then replaces the stopped original, whose machine returns.
-        for (first, second) in [(2, NODES), (NODES, 2)] {
+        // The copy then replaces the stopped original, whose machine returns. Last, the move is taken back.
+        for (first, second) in [(2, NODES), (NODES, 2), (2, NODES)] {
             cluster.start(first, &[]);
+            until("it serves", || {
+                let set = Client::try_connect(cluster.port(first)).and_then(|mut it| it.try_call(&["SET", "a", "1"]));
+                set.is_ok_and(|reply| !reply.is_error())
+            });
             until("all voters count", || can_lose_a_voter(&cluster));
             let announced = format!("127.0.0.1:{}", cluster.port(first));
             until("the others know its address", || cluster.run(&["cluster"]).is_ok_and(|it| it.contains(&announced)));
@@ -109,6 +113,18 @@ fn a_copy_of_a_running_node_exits_wherever_that_has_moved() {
             cluster.stop(first);
         }
     }
+}
+
+#[test]
+fn a_node_corrects_an_entry_that_its_log_brings_after_its_start() {
+    let mut cluster = Cluster::new(&["--failover", "1500"]);
+    // It announces a cluster address at which nothing listens, and so never stores that entry.
+    cluster.stop(2);
+    cluster.start(2, &["--announce", "127.0.0.2"]);
+    until("the entry has changed", || cluster.run(&["cluster"]).is_ok_and(|it| it.contains("127.0.0.2:")));
+    cluster.nodes[2].take().unwrap().kill();
+    cluster.start(2, &[]);
+    until("the entry is right again", || cluster.run(&["cluster"]).is_ok_and(|it| !it.contains("127.0.0.2:")));
 }
 
 #[test]

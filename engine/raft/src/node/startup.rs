@@ -58,7 +58,7 @@ pub(super) fn open(fs: &Arc<dyn Fs>, segment_bytes: u64) -> Result<OpenedStore> 
         Ok(recovered) if !recovered.store.was_copied() => return Ok(OpenedStore::Intact(Box::new(recovered))),
         Ok(_) => Error::invalid(format!(
             "{} was copied, moved or restored, so it may lack what this node acknowledged. If the cluster cannot \
-             elect a leader without it, `corering cluster alone` makes it a standalone database",
+             elect a leader without it, `corering cluster alone` recovers its data",
             fs.root().display()
         )),
         Err(error @ Error::Corrupt { .. }) => error,
