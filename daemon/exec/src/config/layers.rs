@@ -18,6 +18,8 @@ const PREFIX: &str = "CORERING_";
 const CONFIG_VARIABLE: &str = "CORERING_CONFIG";
 /// Prefix of test switches, which are not settings.
 const TEST_PREFIX: &str = "CORERING_TEST_";
+/// The credentials of library clients, which may share the server's environment.
+const CLIENT_VARIABLES: [&str; 2] = ["CORERING_CLIENT_USER", "CORERING_CLIENT_PASSWORD"];
 
 /// The layer that a value came from.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -279,7 +281,10 @@ fn to_flag_values(value: &DeValue<'_>, setting: &Setting) -> Option<Vec<String>>
 fn environment_layer(variables: BTreeMap<String, String>) -> (Layer, Vec<String>) {
     let (mut layer, mut warnings) = (Vec::new(), Vec::new());
     for (variable, value) in variables {
-        if variable.starts_with(TEST_PREFIX) || is_service_discovery_variable(&variable, &value) {
+        if variable.starts_with(TEST_PREFIX)
+            || CLIENT_VARIABLES.contains(&variable.as_str())
+            || is_service_discovery_variable(&variable, &value)
+        {
             continue;
         }
         let name = variable.strip_prefix(PREFIX).unwrap_or_default();
@@ -417,6 +422,8 @@ mod tests {
         let warnings = super::load(None, environment(&[("CORERING_SHARD", "1")]), vec![]).unwrap().warnings;
         assert!(warnings[0].contains("CORERING_SHARD") && warnings[0].contains("`shards`"), "{warnings:?}");
         assert!(load(None, environment(&[("CORERING_TEST_X", "1")]), vec![]).is_ok());
+        let client = environment(&[("CORERING_CLIENT_USER", "u"), ("CORERING_CLIENT_PASSWORD", "p")]);
+        assert_eq!(super::load(None, client, vec![]).unwrap().warnings, [""; 0]);
     }
 
     #[test]
