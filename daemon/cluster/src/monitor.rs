@@ -24,6 +24,8 @@ const TICK: Duration = Duration::from_millis(100);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that has just started, or a change that is on its way, shows other users for a shorter time.
 const USERS_LAG: Duration = Duration::from_millis(1500);
+/// How many different causes are logged while one node stays unreachable.
+const CAUSES_MAX: usize = 8;
 const SLOW_VOTERS: &str = "all nodes respond, so elections may be timing out: look for overloaded machines or slow disks, or raise the setting failover";
 
 pub type TickHandler = Box<dyn Fn(&Node) + Send + Sync>;
@@ -99,7 +101,8 @@ struct ClusterMonitor {
     seed: Option<String>,
     /// The latest check of each node. The key `None` is for the seeds.
     checks: HashMap<Option<Fingerprint>, (Instant, JoinHandle<()>)>,
-    problems: BTreeMap<(NodeId, ProblemKind), Instant>,
+    /// When each has started, and the texts that were logged.
+    problems: BTreeMap<(NodeId, ProblemKind), (Instant, Vec<String>)>,
     leader: Option<(NodeId, Term)>,
     /// When the leader was lost, and whether that was logged.
     leaderless: Option<(Instant, bool)>,
@@ -224,7 +227,7 @@ impl ClusterMonitor {
 
     fn log_problems(&mut self, status: &RaftStatus) {
         let current = problems(&self.node, status);
-        self.problems.retain(|problem @ (node, kind), started_at| {
+        self.problems.retain(|problem @ (node, kind), (started_at, _)| {
             let (is_resolved, seconds) = (!current.contains_key(problem), started_at.elapsed().as_secs());
             let is_superseded = match kind {
                 ProblemKind::Unreachable | ProblemKind::ExpiredCertificate => false,
@@ -252,10 +255,13 @@ impl ClusterMonitor {
             !is_resolved
         });
         for (problem, text) in current {
-            self.problems.entry(problem).or_insert_with(|| {
+            let (_, logged) = self.problems.entry(problem).or_insert_with(|| (Instant::now(), Vec::new()));
+            // A node that was down may return and refuse this one.
+            let count_max = if problem.1 == ProblemKind::Unreachable { CAUSES_MAX } else { 1 };
+            if logged.len() < count_max && !logged.contains(&text) {
                 tracing::warn!(name: "fault starts", "{text}");
-                Instant::now()
-            });
+                logged.push(text);
+            }
         }
     }
 
