@@ -27,7 +27,7 @@ const REPLACED_AFTER: Duration = Duration::from_secs(3);
 
 /// A node's reply: which process it is.
 pub(super) fn answer(peers: &PeerDirectory) -> Value {
-    json!({ "run": peers.run, "running_ms": peers.takeovers.running_ms() })
+    json!({ "run": peers.run, "started": peers.started_s })
 }
 
 /// Why the trusted sender of this request must not act as the node with its key.
@@ -40,7 +40,7 @@ pub(super) fn objection(peers: &PeerDirectory, key: &Fingerprint, request: &Valu
         return None;
     };
     let cause = format!("{IS_RUNNING}, node {number} at {address}");
-    if request["running_ms"].as_u64() > other["running_ms"].as_u64() {
+    if is_older(request, &other) {
         let waiting = peers.peer(key).waiting_run.filter(|(waiting, _)| *waiting == run);
         let since = waiting.map_or_else(Instant::now, |(_, since)| since);
         peers.update_peer(key, |peer| peer.waiting_run = Some((run, since)));
@@ -50,6 +50,12 @@ pub(super) fn objection(peers: &PeerDirectory, key: &Fingerprint, request: &Valu
     }
     tracing::warn!("refusing a second process with the directory of node {number}, which is running at {address}");
     Some(Refusal::Refused(cause))
+}
+
+/// Every peer finds the same order, whenever it asks. Only health checks say when their process has started.
+fn is_older(process: &Value, other: &Value) -> bool {
+    let start = |it: &Value| (it["started"].as_u64().unwrap_or(u64::MAX), it["run"].as_u64());
+    start(process) < start(other)
 }
 
 /// The [`answer`] of the process at this address, if it has this key. It is null for an older release.
@@ -84,5 +90,19 @@ pub(super) fn stop_at(node: &Node, error: &io::Error) {
             "{error}: one directory is a copy of the other. To move the node here, stop that process first. To add a node, \
              start this one with an empty directory and `--join`"
         ))));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exactly_one_of_two_processes_is_older() {
+        let process = |(started, run): (u64, u64)| json!({ "started": started, "run": run });
+        for pair in [[(10, 2), (11, 1)], [(10, 1), (10, 2)]] {
+            let [older, younger] = pair.map(process);
+            assert!(is_older(&older, &younger) && !is_older(&younger, &older), "{pair:?}");
+        }
     }
 }

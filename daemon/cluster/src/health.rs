@@ -64,6 +64,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     let mut message = node.peers.greeting(to);
     message["want"] = "health".into();
     node.peers.takeovers.add_to(&mut message);
+    message["started"] = node.peers.started_s.into();
     message["removals"] = node.peers.removals().to_json();
     let others = node.peers.others();
     message["others"] = others.iter().map(|(_, info)| info.to_json()).collect();
@@ -264,10 +265,9 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     }) {
         peers.update_peer(&seen.key, |peer| peer.address_hint = Some(seen.cluster_address.clone()));
     }
-    let kept_entries = peers.takeovers.kept_entries();
     peers.learn(|identity| {
         identity.removals.merge(Removals::from_json(&message["removals"]));
-        identity.kept_entries = kept_entries;
+        identity.kept_entries = peers.takeovers.kept_entries();
     });
 }
 
@@ -388,7 +388,7 @@ pub(super) fn exchange(node: &Node, other: &NodeInfo, disk: DiskReport) -> io::R
         return Ok(());
     }
     let reply = protocol::call(&mut stream, &request).inspect_err(|error| {
-        node.peers.takeovers.stop_at(error);
+        node.peers.takeovers.stop_at(&node.peers, error);
         duplicates::stop_at(node, error);
     });
     if let Some(Refusal::Refused(objection) | Refusal::Wait(objection)) =

@@ -125,6 +125,8 @@ pub struct PeerDirectory {
     pub first_secret: Secret,
     /// A random number that tells this process from others with its key.
     pub(super) run: u64,
+    /// When this process started, in seconds since 1970.
+    pub(super) started_s: u64,
     identity: Mutex<NodeIdentity>,
     directory: Mutex<DirectoryLock>,
     /// A thread waits for `directory`, to save `identity`.
@@ -159,6 +161,7 @@ impl PeerDirectory {
             group: OnceLock::new(),
             first_secret: identity.secret,
             run: u64::from_le_bytes(random_bytes()),
+            started_s: super::invitation::now_s(),
             saved_rights_version: AtomicU64::new(identity.catalog.rights_version),
             identity: Mutex::new(identity),
             directory: Mutex::new(directory),
@@ -428,7 +431,7 @@ impl Dial for PeerDirectory {
         let mut request = self.greeting(&info.key);
         request["want"] = "frames".into();
         self.takeovers.add_to(&mut request);
-        protocol::call(&mut stream, &request).inspect_err(|error| self.takeovers.stop_at(error))?;
+        protocol::call(&mut stream, &request).inspect_err(|error| self.takeovers.stop_at(self, error))?;
         set_timeouts(stream.get_ref(), None)?;
         Ok(Box::new(FrameStream(stream)))
     }

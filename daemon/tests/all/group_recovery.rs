@@ -64,6 +64,13 @@ fn a_voter_that_meets_the_recovered_node_first_waits_for_the_rest_of_its_quorum(
             std::fs::remove_dir_all(cluster.dir(2).join("groups/08192")).unwrap();
             cluster.start(2, &[]);
             await_status(&cluster, "1 of 3 voters can fail");
+        } else {
+            // The refusal has ended the permission to discard.
+            (0..2).for_each(|node| cluster.stop(node));
+            [2, 0].into_iter().for_each(|node| cluster.start(node, &[]));
+            until("node 0 keeps its entries", || {
+                cluster.nodes[2].as_ref().unwrap().log_text().contains("node 0 has newer entries")
+            });
         }
     }
 }

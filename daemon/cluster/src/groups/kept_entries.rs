@@ -33,6 +33,11 @@ impl KeptEntries {
         self.discarding.extend(discards.then_some((group, recoveries(term) + 1)));
     }
 
+    /// Ends the permissions of these groups to overwrite newer entries.
+    pub fn end_discarding(&mut self, is_ended: impl Fn(u16) -> bool) {
+        self.discarding.retain(|group, _| !is_ended(*group));
+    }
+
     /// Whether a log that ends with `last` must outlast the group's recovery with this number.
     pub fn protects(&self, group: u16, recovery: u64, last: LogId) -> bool {
         self.discarding.get(&group) != Some(&recovery)

@@ -30,6 +30,7 @@ use crate::control::{ControlEvent, ControlSender};
 use crate::identity::NodeIdentity;
 use crate::node::Node;
 use crate::node_dir::NodeDir;
+use crate::peers::PeerDirectory;
 use crate::protocol::Refusal;
 use crate::tls::Fingerprint;
 
@@ -138,7 +139,7 @@ impl Takeovers {
         message["running_ms"] = self.running_ms().into();
     }
 
-    pub fn running_ms(&self) -> u64 {
+    fn running_ms(&self) -> u64 {
         self.started_at.elapsed().as_millis() as u64
     }
 
@@ -208,13 +209,22 @@ impl Takeovers {
 
     /// Stops this node if the error is a peer's [`objection`] to a group with one voter. With more,
     /// both sides have a quorum, and only the operator can choose.
-    pub fn stop_at(&self, error: &io::Error) {
+    pub fn stop_at(&self, peers: &PeerDirectory, error: &io::Error) {
         let is_refused = |own: &Lineage| {
             own.voters.len() == 1
                 && error.to_string().starts_with(&format!("group {} {HAS_LEADER}", GroupId(own.group)))
         };
         let recovered = if error.kind() == io::ErrorKind::PermissionDenied { self.current() } else { return };
         let Some(group) = recovered.iter().find(|it| is_refused(it)).map(|own| GroupId(own.group)) else { return };
+        // The others forget their refusal when they restart.
+        let saved = peers.update_identity(|identity| {
+            let mut kept = self.kept_entries.lock();
+            kept.end_discarding(|_| true);
+            identity.kept_entries = kept.clone();
+        });
+        if let Err(failure) = saved {
+            tracing::warn!("cannot record that the recovery was refused: {failure}");
+        }
         // This node may have the last replica of other groups.
         let remedy = if group.is_root() {
             "Unless a data group has lost its quorum, start this node with an empty directory and `--join`".to_owned()
@@ -270,6 +280,9 @@ pub(crate) fn objection(node: &Node, key: &Fingerprint, message: &Value) -> Opti
     if objection.is_none() {
         // This node may come to lead those groups.
         kept.retain_before(|group| takeovers.history.lock().recoveries(group).map_or(0, |_| u64::MAX));
+        // The recovered node alone knows whether its permission still holds.
+        let own = takeovers.current();
+        kept.end_discarding(|group| own.iter().any(|it| it.group == group && it.is_sole_voter));
         takeovers.kept_entries.lock().merge(kept);
     }
     objection
