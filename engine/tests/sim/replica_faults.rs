@@ -132,7 +132,15 @@ fn fill_and_empty(group: &TestCluster, small: &[usize]) -> Result<(), String> {
         }
         Ok::<_, Error>(())
     };
-    at_leader(group, delete)?.map_err(|error| format!("a delete on a full disk: {error}"))?;
+    let leads_with_full_disk = || group.shared.leader().is_some_and(|(at, _)| small.contains(&at));
+    let may_hand_over = small.len() < NODES && leads_with_full_disk();
+    let mut deleted = at_leader(group, delete)?;
+    // A full leader hands over to a node with space, which fails the delete in flight.
+    if may_hand_over && matches!(deleted, Err(Error::Poisoned(_))) {
+        group.wait_until("no node with space takes over", |shared| serves(shared) && !leads_with_full_disk())?;
+        deleted = at_leader(group, delete)?;
+    }
+    deleted.map_err(|error| format!("a delete on a full disk: {error}"))?;
     let (again, refusal) = put_until_full(group, most)?;
     if again < stored * 3 / 4 {
         return Err(format!("{stored} values were deleted, and only {again} fit again: {refusal}"));
@@ -280,6 +288,8 @@ fn a_load_commits_only_if_the_followers_have_space_for_its_tables() {
 #[test]
 fn a_prepared_load_holds_the_space_of_the_followers_until_it_ends() {
     let scenario = |group: &TestCluster, _: &mut Rng| {
+        // A log fits its reserves to the disk that it is opened on.
+        (0..NODES).for_each(|at| group.shared.world.machine(node(at)).set_capacity(Some(8 * DISK_BYTES)));
         start_quiet(group, 0..NODES);
         group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
         let (leader, _) = group.shared.leader().ok_or("there is no leader")?;

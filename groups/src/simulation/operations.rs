@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::sync::mpsc::Receiver;
 
 use corering_engine::backup::ClusterBackupOptions;
-use corering_engine::raft::FeatureLevel;
 use corering_engine::raft::store::RaftStore;
+use corering_engine::raft::{FeatureLevel, RaftGroup as _};
 use corering_engine::replication::make_sole_voter;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
@@ -113,6 +113,10 @@ fn recover_with_crash(seed: u64, point: u64) -> bool {
             cluster.split_into(1);
             write(cluster, 1);
             cluster.run_for(50 * MS);
+            let status = |node| cluster.nodes.borrow()[&node].replica(GroupId(0)).unwrap().raft.status();
+            let committed = (0..3).map(|node| status(NodeId(node)).commit_index).max().unwrap();
+            // The quorum of the write need not include the first node.
+            cluster.wait_until("it has the write", || status(FIRST).durable_index >= committed);
             let before = cluster.view().groups[&GroupId(0)].term;
             (0..3).for_each(|node| cluster.crash(NodeId(node), CrashKind::Machine));
             let (sim, mut has_crashed) = (cluster.world.machine(FIRST), false);
