@@ -9,7 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::path::Path;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use corering_engine::EncryptionKey;
@@ -64,6 +64,7 @@ pub struct ClusterState {
     seed: u64,
     /// The Raft node of each node's current process.
     pub nodes: RefCell<[Option<Arc<RaftNode>>; NODES]>,
+    monitors: RefCell<[Weak<HealthMonitor>; NODES]>,
     /// Pending snapshot connections to each node.
     snapshot_requests: [RefCell<VecDeque<Connection>>; NODES],
     /// The node has lost its data.
@@ -114,6 +115,12 @@ impl ClusterState {
 
     pub fn are_all_voters(&self) -> bool {
         self.leader().is_some_and(|(_, status)| status.members.iter().filter(|member| member.is_voter).count() == NODES)
+    }
+
+    /// Whether the leader knows that all have applied what it had applied a second ago.
+    pub fn has_no_apply_lag(&self) -> bool {
+        let Some((at, status)) = self.leader() else { return false };
+        self.monitors.borrow()[at].upgrade().is_some_and(|monitor| monitor.lagging(&status).is_empty())
     }
 
     /// Whether all three are voters and have all entries.
@@ -223,6 +230,7 @@ impl Process {
         let options = fit_to_disk(options, &*self.host.fs());
         let opened = Arc::new(RaftNode::open(&self.host, Arc::clone(&peers), &executor, options).map_err(text)?);
         let monitor = HealthMonitor::new(&self.host, Arc::clone(&opened) as _, Arc::clone(&peers), options);
+        self.shared.monitors.borrow_mut()[self.at] = Arc::downgrade(&monitor);
         let (receiver, reports) = (Arc::downgrade(&opened), Arc::downgrade(&monitor));
         drop(self.sim.spawn("receiver", async move {
             loop {
@@ -443,6 +451,7 @@ pub fn run_with(seed: u64, scenario: fn(&TestCluster, &mut Rng) -> Result<(), St
         world: world.clone(),
         seed,
         nodes: RefCell::default(),
+        monitors: RefCell::default(),
         snapshot_requests: Default::default(),
         is_wiped: Default::default(),
         is_bootstrapped: Cell::new(false),

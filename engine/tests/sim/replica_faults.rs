@@ -241,7 +241,19 @@ fn stage(group: &TestCluster, keys: Range<u64>) -> Result<Load, String> {
         }
         Ok::<_, Error>(load)
     });
-    staged?.map_err(text)
+    let staged = staged?.map_err(text)?;
+    // Entries that a follower has not applied count against its space.
+    group.run_for(2000 * MS)?;
+    group.wait_until("a follower lags", ClusterState::has_no_apply_lag)?;
+    Ok(staged)
+}
+
+/// Starts all nodes, and returns the leader. A log fits its reserves to the disk that it is opened on.
+fn start_on_disks_of(group: &TestCluster, bytes: u64) -> Result<usize, String> {
+    (0..NODES).for_each(|at| group.shared.world.machine(node(at)).set_capacity(Some(bytes)));
+    start_quiet(group, 0..NODES);
+    group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
+    Ok(group.shared.leader().ok_or("there is no leader")?.0)
 }
 
 /// Leaves the followers the space of this many values.
@@ -258,7 +270,6 @@ fn load(
     before_commit: impl FnOnce(),
 ) -> Result<Result<CommitTs, Error>, String> {
     let staged = stage(group, keys)?;
-    group.run_for(2000 * MS)?;
     before_commit();
     group.run_for(300 * MS)?;
     at_leader(group, async |_| staged.commit().await)
@@ -267,11 +278,7 @@ fn load(
 #[test]
 fn a_load_commits_only_if_the_followers_have_space_for_its_tables() {
     let scenario = |group: &TestCluster, _: &mut Rng| {
-        // A log fits its reserves to the disk that it is opened on.
-        (0..NODES).for_each(|at| group.shared.world.machine(node(at)).set_capacity(Some(5 * DISK_BYTES)));
-        start_quiet(group, 0..NODES);
-        group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
-        let (leader, _) = group.shared.leader().ok_or("there is no leader")?;
+        let leader = start_on_disks_of(group, 5 * DISK_BYTES)?;
         match load(group, 0..300, || leave_followers(group, leader, 290))? {
             Err(error @ Error::NoSpace { .. }) if text(&error).contains("the disk of node") => {}
             other => return Err(format!("a load that does not fit: {other:?}")),
@@ -288,13 +295,8 @@ fn a_load_commits_only_if_the_followers_have_space_for_its_tables() {
 #[test]
 fn a_prepared_load_holds_the_space_of_the_followers_until_it_ends() {
     let scenario = |group: &TestCluster, _: &mut Rng| {
-        // A log fits its reserves to the disk that it is opened on.
-        (0..NODES).for_each(|at| group.shared.world.machine(node(at)).set_capacity(Some(8 * DISK_BYTES)));
-        start_quiet(group, 0..NODES);
-        group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
-        let (leader, _) = group.shared.leader().ok_or("there is no leader")?;
+        let leader = start_on_disks_of(group, 8 * DISK_BYTES)?;
         let [first, second, third] = [(); 3].map(|()| stage(group, 0..300));
-        group.run_for(2000 * MS)?;
         leave_followers(group, leader, 590);
         group.run_for(300 * MS)?;
         let prepare = |load: Load| at_leader(group, async |_| load.prepare().await);
@@ -307,7 +309,7 @@ fn a_prepared_load_holds_the_space_of_the_followers_until_it_ends() {
         at_leader(group, async |_| third.commit().await)?.map_err(text)?;
         if read(group, 0..300)? > 0 { Err("values are damaged".to_owned()) } else { Ok(()) }
     };
-    for_each_seed(0..1, |seed| run_with(seed, scenario));
+    for_each_seed(0..4, |seed| run_with(seed, scenario));
 }
 
 #[test]

@@ -112,7 +112,6 @@ fn recover_with_crash(seed: u64, point: u64) -> bool {
         |cluster| {
             cluster.split_into(1);
             write(cluster, 1);
-            cluster.run_for(50 * MS);
             let status = |node| cluster.nodes.borrow()[&node].replica(GroupId(0)).unwrap().raft.status();
             let committed = (0..3).map(|node| status(NodeId(node)).commit_index).max().unwrap();
             // The quorum of the write need not include the first node.
