@@ -76,12 +76,6 @@ impl EntryIndex {
         self.spans.drain(..removed);
     }
 
-    /// The size of this segment's batches.
-    pub fn bytes_in(&self, segment: u64) -> u64 {
-        let first = self.spans.partition_point(|span| span.segment < segment);
-        self.spans.range(first..).take_while(|span| span.segment == segment).map(|span| span.len as u64).sum()
-    }
-
     /// All entries after this index are indexed.
     pub fn starts_after(&self) -> Option<LogIndex> {
         self.spans.front().map(|span| span.prev.index)

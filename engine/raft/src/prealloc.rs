@@ -32,6 +32,8 @@ pub struct SegmentPool {
     in_progress: Option<Preallocation>,
     ready: VecDeque<PreallocatedSegment>,
     next_sequence: u64,
+    /// The first sequence number since the open.
+    first_sequence: u64,
 }
 
 struct Preallocation {
@@ -43,7 +45,14 @@ struct Preallocation {
 impl SegmentPool {
     /// `next` must be higher than the sequence number of every existing file.
     pub fn new(dir: SegmentDir, next: u64) -> SegmentPool {
-        SegmentPool { dir, in_progress: None, ready: VecDeque::new(), next_sequence: next }
+        SegmentPool { dir, in_progress: None, ready: VecDeque::new(), next_sequence: next, first_sequence: next }
+    }
+
+    /// The directory, with the size of the next segment as its limit. Segments start small after each
+    /// open, because a restart leaves one unfilled, which would displace the history of watches.
+    fn dir_for_next(&self) -> SegmentDir {
+        let segment_bytes = self.dir.bytes_of(self.next_sequence - self.first_sequence + 1);
+        SegmentDir { segment_bytes, ..self.dir.clone() }
     }
 
     /// Starts to create a file, unless one is available.
@@ -53,7 +62,7 @@ impl SegmentPool {
         }
         let ((completer, created), stop_fill) = (pending(None), Arc::new(AtomicBool::new(!with_zeros)));
         let (dir, task_executor, sequence, should_stop) =
-            (self.dir.clone(), Rc::clone(executor), self.next_sequence, Arc::clone(&stop_fill));
+            (self.dir_for_next(), Rc::clone(executor), self.next_sequence, Arc::clone(&stop_fill));
         let task =
             async move { completer.complete(create_segment(&dir, &task_executor, sequence, &should_stop).await) };
         executor.spawn(TaskClass::Foreground, Box::pin(task));
@@ -80,7 +89,7 @@ impl SegmentPool {
             off_core(&**executor, move || dir.discard(spare)).await?;
         }
         if self.ready.is_empty() {
-            let spare = self.dir.preallocate(executor, self.next_sequence, len).await?;
+            let spare = self.dir_for_next().preallocate(executor, self.next_sequence, len).await?;
             self.next_sequence = spare.sequence + 1;
             self.ready.push_back(spare);
         }
@@ -96,7 +105,7 @@ impl SegmentPool {
     /// Recycles or removes the file of a compacted segment, durably: the next open would treat a
     /// gap between segments as damage.
     pub async fn recycle(&mut self, executor: &Rc<dyn Executor>, segment: Segment) -> Result<()> {
-        let dir = self.dir.clone();
+        let dir = self.dir_for_next();
         let next = (self.ready.len() < POOL_LEN_MAX).then(|| (self.next_sequence, dir.bytes_of(self.next_sequence)));
         let recycled = off_core(&**executor, move || {
             let spare = dir.recycle(segment, next)?;

@@ -102,8 +102,6 @@ pub struct Retention {
 
 /// Retained segments are limited to 1/n of the space that would be free without the log.
 const RETAINED_SPACE_DIVISOR: u64 = 4;
-/// The most compacted segments of full size that stay for watches.
-const WATCH_SEGMENTS_MAX: u64 = 4;
 /// For longer writes, filling a preallocated segment with zeros costs more than it saves.
 const SHORT_WRITE: u64 = 64 << 10;
 /// Longer batches are encoded off the thread that sends heartbeats.
@@ -446,6 +444,9 @@ impl RaftStore {
 
     /// Compacts the log so that it starts after `prev`, where the membership is `config`. Retires
     /// the oldest segment that is no longer needed; see [`RaftStore::retire_oldest`].
+    ///
+    /// At least half a full segment before `prev` stays, for watches: a new leader and a split
+    /// compact the whole log just when they resume from it.
     pub async fn compact(
         &mut self,
         executor: &Rc<dyn Executor>,
@@ -453,7 +454,12 @@ impl RaftStore {
         config: &(LogIndex, Membership),
         retention: Retention,
     ) -> Result<()> {
-        let needed = self.oldest_for_watches(prev).unwrap_or(0);
+        let (mut compacted, mut kept) = (self.live.iter().rev().filter(|live| live.prev <= prev).skip(1), 0);
+        let oldest_kept = compacted.find(|live| {
+            kept += live.capacity;
+            kept >= self.dir.segment_bytes / 2
+        });
+        let needed = oldest_kept.map_or(0, |live| live.sequence);
         if needed <= self.first_needed() {
             return Ok(());
         }
@@ -461,25 +467,6 @@ impl RaftStore {
         self.extent().first_segment = needed;
         self.save(executor).await?;
         self.retire_oldest(executor, retention).await
-    }
-
-    /// The oldest segment that stays when the log is compacted up to `prev`. Half a segment's worth
-    /// of earlier batches stays for watches, because a new leader and a split compact the whole log
-    /// just when they resume from it. Each start leaves a segment that may be nearly empty, so these
-    /// are limited in number, and by the disk's free space.
-    fn oldest_for_watches(&self, prev: LogIndex) -> Option<u64> {
-        let half = self.dir.segment_bytes / 2;
-        let has_space_for = |bytes: u64| {
-            bytes <= WATCH_SEGMENTS_MAX * self.dir.segment_bytes
-                && self.dir.fs.space().is_none_or(|space| bytes <= space.free / RETAINED_SPACE_DIVISOR)
-        };
-        let (mut written, mut capacity) = (0, 0);
-        let oldest = self.live.iter().rev().filter(|live| live.prev <= prev).skip(1).find(|live| {
-            written += self.entry_index.lock().bytes_in(live.sequence);
-            capacity += live.capacity;
-            written >= half || (capacity >= half && !has_space_for(capacity + self.dir.segment_bytes))
-        });
-        oldest.map(|live| live.sequence)
     }
 
     fn first_needed(&self) -> u64 {
@@ -581,50 +568,33 @@ mod tests {
     use super::*;
     use crate::{Member, Term};
 
-    const SEGMENT_BYTES: u64 = 64 << 10;
+    const SEGMENT_BYTES: u64 = 4 << 20;
     const NO_RETENTION: Retention = Retention { needed_after: LogIndex::ZERO, bytes_max: 0, history_bytes: 0 };
 
-    /// Starts the store eight times, writes and compacts `batches` each time, and returns from how
-    /// many earlier starts it has entries.
-    fn starts_kept(batches: u64, disk_bytes: Option<u64>) -> u64 {
+    #[test]
+    fn restarts_take_little_space_and_do_not_displace_the_history_of_watches() {
         let sim = Sim::new(0);
-        sim.set_capacity(disk_bytes);
         let (fs, executor) = (sim.host().fs(), sim.executor("writer"));
         let members = vec![Member { id: ReplicaId(1), node: NodeId(0), is_voter: true, metadata: [].into() }];
         let config = Membership::new(members.clone());
         Bootstrap { cluster: 1, id: ReplicaId(1), members, last_included: LogId::default() }.create(&fs).unwrap();
         let run = async move {
-            for _ in 0..8 {
+            for _ in 0..12 {
                 let RecoveredStore { mut store, log, .. } = RaftStore::open(&fs, SEGMENT_BYTES).unwrap();
-                let mut prev = log.last();
-                for _ in 0..batches {
-                    let request = WriteRequest {
-                        hard_state: Some(HardState { term: Term(1), vote: None }),
-                        prev,
-                        entries: vec![Entry { term: Term(1), payload: Payload::Data([0].into()) }],
-                        commit_index: prev.index,
-                    };
-                    store.write(&executor, &request).await.unwrap();
-                    prev = LogId { term: Term(1), index: prev.index.next() };
-                }
-                store.compact(&executor, prev.index, &(prev.index, config.clone()), NO_RETENTION).await.unwrap();
-                while store.has_compacted_segment() {
-                    store.retire_oldest(&executor, NO_RETENTION).await.unwrap();
-                }
+                let (prev, last) = (log.last(), log.last_index().next());
+                let request = WriteRequest {
+                    hard_state: Some(HardState { term: Term(1), vote: None }),
+                    prev,
+                    entries: vec![Entry { term: Term(1), payload: Payload::Data([0].into()) }],
+                    commit_index: prev.index,
+                };
+                store.write(&executor, &request).await.unwrap();
+                store.compact(&executor, last, &(last, config.clone()), NO_RETENTION).await.unwrap();
+                assert_eq!(store.live[0].prev, LogIndex::ZERO);
+                assert!(store.total_bytes() < SEGMENT_BYTES / 2);
                 store.close().await;
             }
-            let RecoveredStore { store, log, .. } = RaftStore::open(&fs, SEGMENT_BYTES).unwrap();
-            (log.last_index().0 - store.live[0].prev.0) / batches - 1
         };
-        sim.block_on(sim.spawn("writer", run)).unwrap()
-    }
-
-    #[test]
-    fn nearly_empty_segments_do_not_displace_the_history_of_watches() {
-        let half_a_segment = SEGMENT_BYTES / 2 / BLOCK as u64;
-        assert_eq!(starts_kept(half_a_segment, None), 1);
-        assert_eq!(starts_kept(half_a_segment / 2, None), 2);
-        assert_eq!(starts_kept(1, None), WATCH_SEGMENTS_MAX);
-        assert_eq!(starts_kept(1, Some(8 * SEGMENT_BYTES)), 1);
+        sim.block_on(sim.spawn("writer", run)).unwrap();
     }
 }

@@ -330,6 +330,32 @@ fn a_follower_waits_for_the_space_of_a_committed_load() {
     for_each_seed(0..2, |seed| run_with(seed, scenario));
 }
 
+/// A watch that catches up ends as compacted if it cannot read what counts as retained.
+#[test]
+fn entries_stop_counting_as_retained_once_they_cannot_be_read() {
+    let scenario = |group: &TestCluster, _: &mut Rng| {
+        start_quiet(group, 0..NODES);
+        group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
+        let (leader, _) = group.shared.leader().ok_or("there is no leader")?;
+        let raft = group.shared.nodes.borrow()[leader].clone().expect("a leader was just observed");
+        let machine = group.shared.world.machine(node(leader));
+        let executor = machine.executor("reader");
+        let reader = machine.spawn("reader", async move {
+            while raft.retained_after().0 < 60 {
+                let after = raft.retained_after();
+                if raft.read_committed(&executor, after).await.is_none() && raft.retained_after() == after {
+                    return Err(format!("the entry after {after} cannot be read"));
+                }
+                executor.sleep(MS / 10).await;
+            }
+            Ok(())
+        });
+        put(group, 0..200)?;
+        group.shared.world.block_on(reader).map_err(text)?
+    };
+    for_each_seed(0..2, |seed| run_with(seed, scenario));
+}
+
 /// After a start, the first entry needs a new segment.
 #[test]
 fn a_replica_waits_for_the_space_of_a_log_segment() {

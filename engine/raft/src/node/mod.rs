@@ -638,7 +638,10 @@ impl RaftGroup for RaftNode {
     }
 
     fn retained_after(&self) -> LogIndex {
-        self.shared.state.lock().raft.retained_after()
+        let state = self.shared.state.lock();
+        // The protocol learns of a removed segment only at the end of the writer's round.
+        let (compacted, on_disk) = (state.raft.log().compacted().index, self.shared.entry_index.lock().starts_after());
+        state.raft.retained_after().max(on_disk.map_or(compacted, |on_disk| on_disk.min(compacted)))
     }
 
     fn read_committed(
