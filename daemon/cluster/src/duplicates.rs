@@ -2,7 +2,8 @@
 //!
 //! Guards: a peer accepts a new process only if no other answers at the node's present address. It would
 //! otherwise send frames to one process, and requests to the other. A process that is refused stops.
-//! If the peers have accepted different ones, the older stays. One whose replica a copy has replaced is rebuilt.
+//! A copy that is not rebuilt yet gives way to the original, whose vote a quorum may need. Otherwise, if the
+//! peers have accepted different ones, the older stays. One whose replica a copy has replaced is rebuilt.
 //! Does not: notice processes of older releases, which do not name themselves when they send frames.
 
 use std::io::{self, ErrorKind};
@@ -13,13 +14,15 @@ use corering_engine::raft::{LogIndex, Member, RaftGroup as _};
 use serde_json::{Value, json};
 
 use super::control::ControlEvent;
-use super::members;
 use super::node::Node;
+use super::node_info::NodeInfo;
 use super::peers::PeerDirectory;
 use super::protocol::{self, Refusal};
 use super::tls::Fingerprint;
 
 const IS_RUNNING: &str = "another process is running as this node";
+const ADVICE: &str = "one directory is a copy of the other. To move the node here, stop that process first. To add a \
+    node, start this one with an empty directory and `--join`";
 /// How long the older process is put off, in case another peer refuses the younger one.
 const OLDER_WAITS: Duration = Duration::from_secs(5);
 /// Health checks overtake each other for a shorter time.
@@ -27,7 +30,7 @@ const REPLACED_AFTER: Duration = Duration::from_secs(3);
 
 /// A node's reply: which process it is.
 pub(super) fn answer(peers: &PeerDirectory) -> Value {
-    json!({ "run": peers.run, "started": peers.started_s })
+    json!({ "run": peers.run, "started": peers.started_s, "is_quarantined": peers.is_quarantined() })
 }
 
 /// Why the trusted sender of this request must not act as the node with its key.
@@ -35,7 +38,8 @@ pub(super) fn objection(peers: &PeerDirectory, key: &Fingerprint, request: &Valu
     let run = request["run"].as_u64().filter(|run| peers.peer(key).accepted_run != Some(*run))?;
     let number = peers.node_id_by_key(key)?;
     let address = peers.find(number)?.cluster_address;
-    let Some(other) = ask(peers, &address, key).ok().filter(|other| other["run"] != run) else {
+    let gives_way = |other: &Value| other["is_quarantined"] == true && request["is_quarantined"] == false;
+    let Some(other) = ask(peers, &address, key).ok().filter(|other| other["run"] != run && !gives_way(other)) else {
         peers.update_peer(key, |peer| peer.accepted_run = Some(run));
         return None;
     };
@@ -50,6 +54,15 @@ pub(super) fn objection(peers: &PeerDirectory, key: &Fingerprint, request: &Valu
     }
     tracing::warn!("refusing a second process with the directory of node {number}, which is running at {address}");
     Some(Refusal::Refused(cause))
+}
+
+/// Why a process must not get a snapshot as the member with its key. It answers no requests while it joins.
+pub(super) fn objection_to_join(peers: &PeerDirectory, joining: &NodeInfo) -> Option<Refusal> {
+    let number = peers.node_id_by_key(&joining.key)?;
+    let address = Some(peers.find(number)?.cluster_address).filter(|address| *address != joining.cluster_address)?;
+    ask(peers, &address, &joining.key).ok()?;
+    tracing::warn!("refusing to rebuild a copy of node {number}, which is running at {address}");
+    Some(Refusal::Refused(format!("{IS_RUNNING}, node {number} at {address}: {ADVICE}")))
 }
 
 /// Every peer finds the same order, whenever it asks. Only health checks say when their process has started.
@@ -71,11 +84,12 @@ fn ask(peers: &PeerDirectory, address: &str, key: &Fingerprint) -> io::Result<Va
 /// Takes the members that the root group's leader has listed. It sends nothing to a replica that it has replaced.
 pub(super) fn rebuild_if_replaced(node: &Node, leader: &Fingerprint, commit_index: LogIndex, listed: &[Member]) {
     let status = node.root_group.status();
-    let has_place = |own: &Member| listed.iter().any(|it| it.node == own.node);
+    // Its own log may already list the other replica in its place.
+    let own_node = node.peers.node_id_by_key(&node.peers.tls.fingerprint);
     let is_replaced = status.leader.is_none()
         && commit_index >= status.log_range.1
         && listed.iter().all(|it| it.id != status.id)
-        && members::own_member(&status).is_some_and(has_place);
+        && listed.iter().any(|it| Some(it.node) == own_node);
     let since = is_replaced.then(|| node.peers.peer(leader).lists_copy_since.unwrap_or_else(Instant::now));
     node.peers.update_peer(leader, |peer| peer.lists_copy_since = since);
     if since.is_some_and(|since| since.elapsed() > REPLACED_AFTER) {
@@ -86,10 +100,7 @@ pub(super) fn rebuild_if_replaced(node: &Node, leader: &Fingerprint, commit_inde
 /// Stops this process if the error is a peer's [`objection`].
 pub(super) fn stop_at(node: &Node, error: &io::Error) {
     if error.kind() == ErrorKind::PermissionDenied && error.to_string().starts_with(IS_RUNNING) {
-        node.control.send(ControlEvent::NodeFailed(Error::invalid(format!(
-            "{error}: one directory is a copy of the other. To move the node here, stop that process first. To add a node, \
-             start this one with an empty directory and `--join`"
-        ))));
+        node.control.send(ControlEvent::NodeFailed(Error::invalid(format!("{error}: {ADVICE}"))));
     }
 }
 

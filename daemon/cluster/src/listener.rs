@@ -236,6 +236,9 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
     if request["has_first_group"] != true && !node.groups.may_change_members(client.slots()) {
         return Err(json!({ "wait": "the first data group has not reported yet" }));
     }
+    if let Some(objection) = duplicates::objection_to_join(&node.peers, &info) {
+        return Err(objection.to_json());
+    }
     let keyring = super::node_dir::keyring_for_join(node.keyring.as_ref(), request)?;
     let number = node.peers.node_id_by_key(key);
     let required = node.peers.access.get().protection();

@@ -181,6 +181,11 @@ impl PeerDirectory {
         self.group.get().map(|group| group.status().members).unwrap_or_default()
     }
 
+    /// Whether this process's replica of the root group waits to be rebuilt.
+    pub(super) fn is_quarantined(&self) -> bool {
+        self.group.get().is_some_and(|group| group.quarantine_cause().is_some())
+    }
+
     /// Also has the members that are being removed, because a quorum may still need them.
     fn connected_members(&self) -> Vec<Member> {
         self.group.get().map(|group| group.connected_members()).unwrap_or_default()
@@ -274,6 +279,7 @@ impl PeerDirectory {
         json!({
             "about": self.own_info().or_else(|| Some(self.find_listed(key)?.1)).map(|info| info.to_json()),
             "run": self.run,
+            "is_quarantined": self.is_quarantined(),
             "protection": access.protection().to_json(),
             "users": access.digest(&self.first_secret),
             "tls_settings": Value::from_iter(access.tls_settings()),

@@ -116,6 +116,24 @@ fn a_copy_of_a_running_node_exits_wherever_that_has_moved() {
 }
 
 #[test]
+fn a_copy_that_is_not_rebuilt_yet_exits_when_the_original_returns() {
+    for (mut cluster, state) in [(Cluster::new(&[]), "cannot join the cluster yet"), (two_groups(&[]), "ready on")] {
+        cluster.stop(1);
+        cluster.stop(2);
+        copy_in_place(&cluster.dir(2), &cluster.dir(NODES));
+        cluster.nodes.push(None);
+        cluster.start(NODES, &[]);
+        let mut copy = cluster.nodes[NODES].take().unwrap();
+        until(state, || copy.log_text().contains(state));
+        cluster.start(2, &[]);
+        let (status, log) = (copy.wait(), copy.log_text());
+        assert!(!status.success() && log.contains("one directory is a copy of the other"), "{status}: {log}");
+        cluster.start(1, &[]);
+        until("all voters count", || can_lose_a_voter(&cluster));
+    }
+}
+
+#[test]
 fn a_node_corrects_an_entry_that_its_log_brings_after_its_start() {
     let mut cluster = Cluster::new(&["--failover", "1500"]);
     // It announces a cluster address at which nothing listens, and so never stores that entry.

@@ -262,11 +262,13 @@ async fn run_read_index(context: Rc<LeaderContext>) {
 async fn run_membership(context: Rc<LeaderContext>, voting: VoterPolicy) {
     let LeaderContext { group, term, executor, monitor, .. } = &*context;
     let (mut commit_index, mut faults) = (LogIndex(u64::MAX), membership::Faults::default());
+    let mut abandoned = membership::AbandonedLearner::default();
     loop {
         let mut status = group.status();
         if status.term != *term || status.leader != Some(status.id) {
             return;
         }
+        let without_abandoned = abandoned.observe(&status, MEMBERSHIP_INTERVAL);
         faults.add_to(&mut status, &[group.faulty_disks(), group.distant_replicas()].concat(), MEMBERSHIP_INTERVAL);
         let unfit = monitor.as_ref().map(|monitor| monitor.unfit_to_vote(&status)).unwrap_or_default();
         let is_caught_up = |id| {
@@ -276,7 +278,8 @@ async fn run_membership(context: Rc<LeaderContext>, voting: VoterPolicy) {
                     .iter()
                     .any(|(replica, match_index)| *replica == id && *match_index >= commit_index)
         };
-        if let Some(members) = membership::next_membership(&status, voting, &group.late_replicas(), is_caught_up) {
+        let next = membership::next_membership(&status, voting, &group.late_replicas(), is_caught_up);
+        if let Some(members) = next.or(without_abandoned) {
             // Rejected while another change is in progress. The next round tries again.
             let _ = group.change_members(&status, members);
         }

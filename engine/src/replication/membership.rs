@@ -12,6 +12,9 @@ use corering_raft::{Member, Members, RaftStatus, ReplicaId};
 /// A voter that has been unreachable for this long, distant, or with a faulty disk, is replaced by a learner.
 const LOST_AFTER: Duration = Duration::from_secs(600);
 
+/// See [`AbandonedLearner`].
+const ABANDONED_AFTER: Duration = Duration::from_secs(3);
+
 /// How the leader chooses voters.
 #[derive(Clone, Copy)]
 pub struct VoterPolicy {
@@ -39,6 +42,26 @@ impl Faults {
         for (id, silence) in &mut status.since_last_contact {
             *silence = self.0.get(id).map_or(*silence, |time| *time.max(silence));
         }
+    }
+}
+
+/// For how long one leader has seen a silent learner on the node of a voter that responds. It came from
+/// a copy of the voter's directory, and the original has returned.
+#[derive(Default)]
+pub(super) struct AbandonedLearner(Duration);
+
+impl AbandonedLearner {
+    /// The membership without it, once that has lasted. A new learner counts as silent since the election,
+    /// so one look proves nothing. `elapsed` is the time since the last call.
+    pub fn observe(&mut self, status: &RaftStatus, elapsed: Duration) -> Option<Members> {
+        let is_silent = |member: &Member| {
+            status.since_last_contact.iter().any(|(id, silence)| *id == member.id && *silence >= ABANDONED_AFTER)
+        };
+        let has_voter = |node| status.members.iter().any(|it| it.is_voter && it.node == node && !is_silent(it));
+        let learner = status.members.iter().find(|it| !it.is_voter && is_silent(it) && has_voter(it.node));
+        self.0 = learner.map_or(Duration::ZERO, |_| self.0 + elapsed);
+        let abandoned = learner.filter(|_| self.0 > 2 * ABANDONED_AFTER)?;
+        Some(status.members.iter().filter(|member| member.id != abandoned.id).cloned().collect())
     }
 }
 
@@ -165,6 +188,23 @@ mod tests {
             next_membership(&status, VoterPolicy::default(), &[], |_| true)
         });
         assert_eq!(next, [None, None, None, None, None, Some(members(&replicas, &[1, 2, 4]))]);
+    }
+
+    #[test]
+    fn a_learner_is_dropped_only_if_the_voter_on_its_node_outlives_it() {
+        let replicas = [(1, 1), (2, 2), (3, 3), (4, 3), (5, 4)];
+        let without = members(&[(1, 1), (2, 2), (3, 3), (5, 4)], &[1, 2, 3]);
+        let second = Duration::from_secs(1);
+        // The learner is new in an old term, and the voter has either returned or just stopped.
+        for (voter_runs, expected) in [(true, Some((6, without))), (false, None)] {
+            let mut abandoned = AbandonedLearner::default();
+            let dropped = (0..60).find_map(|at| {
+                let silences = [(3, if voter_runs { 0 } else { at }), (4, 60 + at), (5, 60 + at)];
+                let silences = silences.map(|(id, seconds)| (ReplicaId(id), seconds * second));
+                Some((at, abandoned.observe(&status_of(members(&replicas, &[1, 2, 3]), silences.into()), second)?))
+            });
+            assert_eq!(dropped, expected);
+        }
     }
 
     #[test]

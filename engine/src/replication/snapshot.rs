@@ -43,7 +43,9 @@ use corering_base::error::{Error, Result};
 use corering_base::layout::{MEMBER_FILE, RESTORING_FILE, ShardPaths};
 use corering_format::backup::BackupRoot;
 use corering_format::mirror_file::MirrorFile;
-use corering_raft::{Algorithm, Bootstrap, LogId, LogPin, Member, Members, RaftError, RaftGroup, ReplicaId};
+use corering_raft::{
+    Algorithm, Bootstrap, LogId, LogPin, Member, Members, RaftError, RaftGroup, RaftStatus, ReplicaId,
+};
 use corering_runtime::chunks::{CHUNK_LEN_MAX, ChunkStream};
 use corering_runtime::{Executor, Fs, Host, LocalFuture};
 
@@ -369,7 +371,10 @@ async fn add_learner(group: &dyn RaftGroup, executor: &dyn Executor, before: &Me
 /// Keeps the log pinned until the replica has started to follow it.
 async fn await_following(group: &dyn RaftGroup, executor: &dyn Executor, pin: &LogPin, id: ReplicaId) -> Result<()> {
     for _ in 0..PIN_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
-        let match_indexes = group.status().match_indexes;
+        let RaftStatus { members, match_indexes, .. } = group.status();
+        if members.iter().all(|member| member.id != id) {
+            break;
+        }
         if match_indexes
             .iter()
             .any(|(replica, matched)| *replica == id && *matched >= pin.log_id.index && matched.0 > 0)
@@ -385,7 +390,7 @@ async fn await_following(group: &dyn RaftGroup, executor: &dyn Executor, pin: &L
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-    use corering_raft::{LogIndex, RaftEvent, RaftStatus, Term};
+    use corering_raft::{LogIndex, RaftEvent, Term};
     use corering_runtime::LocalFuture;
     use corering_runtime::peers::NodeId;
     use corering_simulator::Sim;
