@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use corering_base::options::Compression;
 use corering_runtime::cipher::{Decryptor, Encryptor, Purpose, TRAILER_LEN};
+use lz4::block::CompressionMode;
 
 use super::block::{self, BlockId, BlockRef, HEADER_LEN, LEN};
 use super::damage::Damage;
@@ -42,6 +43,13 @@ pub const DECOMPRESSED_MAX: usize = 512 << 10;
 const SAVED_MIN: usize = 4;
 /// While blocks compress poorly, more and more are skipped between attempts, up to this number.
 const SKIPPED_MAX: u32 = 16;
+
+/// Accelerated LZ4 passes over random bytes two to three times as fast, but misses short matches.
+const LZ4_ACCELERATED: CompressionMode = CompressionMode::FAST(4);
+/// It is used while it makes a sampled block at most 1/n longer.
+const ACCELERATION_LOSS_DIVISOR: usize = 64;
+/// Blocks between two samples.
+const SAMPLE_INTERVAL: u32 = 64;
 
 /// Whether the header at the start of `bytes` marks the block as compressed.
 #[inline]
@@ -70,11 +78,19 @@ pub struct BlockCompressor {
     failures: u32,
     /// Number of upcoming blocks to skip.
     to_skip: u32,
+    lz4: Lz4Compressor,
 }
 
 impl BlockCompressor {
     pub fn new(compression: Compression) -> BlockCompressor {
-        BlockCompressor { compression, zstd: None, out: Vec::new(), failures: 0, to_skip: 0 }
+        BlockCompressor {
+            compression,
+            zstd: None,
+            out: Vec::new(),
+            failures: 0,
+            to_skip: 0,
+            lz4: Lz4Compressor::default(),
+        }
     }
 
     /// Compresses a finished block, if that saves enough.
@@ -106,9 +122,32 @@ impl BlockCompressor {
         let out = &mut self.out[HEADER_LEN..];
         match self.compression {
             Compression::None => None,
-            Compression::Lz4 => Some((LZ4, lz4::block::compress_to_buffer(body, None, false, out).ok()?)),
+            Compression::Lz4 => Some((LZ4, self.lz4.compress(body, out)?)),
             Compression::Zstd => Some((ZSTD, self.zstd.get_or_insert_default().compress(out, body, ZSTD_LEVEL).ok()?)),
         }
+    }
+}
+
+#[derive(Default)]
+struct Lz4Compressor {
+    is_accelerated: bool,
+    until_sample: u32,
+}
+
+impl Lz4Compressor {
+    fn compress(&mut self, body: &[u8], out: &mut [u8]) -> Option<usize> {
+        let mut compress = |is_accelerated: bool| {
+            lz4::block::compress_to_buffer(body, is_accelerated.then_some(LZ4_ACCELERATED), false, out).ok()
+        };
+        if let Some(left) = self.until_sample.checked_sub(1) {
+            self.until_sample = left;
+            return compress(self.is_accelerated);
+        }
+        let (accelerated, len) = (compress(true)?, compress(false)?);
+        // A block without matches says nothing about the others.
+        let is_accelerated = len < body.len() && accelerated <= len + len / ACCELERATION_LOSS_DIVISOR;
+        *self = Lz4Compressor { is_accelerated, until_sample: SAMPLE_INTERVAL };
+        Some(len)
     }
 }
 
@@ -279,6 +318,25 @@ mod tests {
             let mut stored = [words.map(u32::to_le_bytes).as_flattened(), &compressed].concat();
             block::seal(&mut stored);
             assert_eq!(body(&stored), body(&plain(&[b'v'; 100])), "codec {codec}");
+        }
+    }
+
+    #[test]
+    fn lz4_is_accelerated_only_while_that_costs_little_space() {
+        let mut rng = Rng::stream(0, "blocks");
+        let mut random = |len: usize| Vec::from_iter((0..len).map(|_| rng.below(256) as u8));
+        let words = Vec::from_iter((0..256).map(|_| random(5)));
+        let text = Vec::from_iter(random(4_000).into_iter().flat_map(|word| words[usize::from(word)].clone()));
+        let records = Vec::from_iter((0..200).flat_map(|_| {
+            [random(64), b"The same text follows the random bytes of every record, in full.".to_vec()].concat()
+        }));
+        let (mut lz4, mut out) = (Lz4Compressor::default(), vec![0; 1 << 16]);
+        for (body, is_accelerated) in [(&records, true), (&text, false), (&records, true), (&random(4_000), false)] {
+            for _ in 0..=SAMPLE_INTERVAL {
+                let len = lz4.compress(body, &mut out).unwrap();
+                assert_eq!(lz4_flex::block::decompress(&out[..len], body.len()).unwrap(), *body);
+                assert_eq!(lz4.is_accelerated, is_accelerated);
+            }
         }
     }
 
