@@ -48,7 +48,6 @@ mod options;
 mod pinned;
 mod polls;
 mod prepared;
-mod process;
 mod queue;
 mod queue_operations;
 mod range;

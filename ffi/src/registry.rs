@@ -36,9 +36,9 @@ use std::time::Duration;
 
 use crossbeam_utils::{Backoff, CachePadded};
 
+use crate::engine::runtime::host::ForkDetector;
 use crate::failure::{Failure, HandleFault};
 use crate::object::{HandleKind, Object};
-use crate::process::ForkDetector;
 
 const HANDLE_BIT: u64 = 1 << 63;
 const KIND_SHIFT: u32 = 60;
@@ -157,7 +157,7 @@ fn start(inherited: Option<&'static Registry>) -> Result<&'static Registry, Fail
     // Create the key before any handle exists, so that no fork interrupts a reader that creates it.
     exit_key();
     let new = Box::into_raw(Box::new(Registry {
-        fork_detector: ForkDetector::new(),
+        fork_detector: ForkDetector::default(),
         incarnation,
         chunks: [const { AtomicPtr::new(ptr::null_mut()) }; CHUNKS],
         used: AtomicU32::new(0),

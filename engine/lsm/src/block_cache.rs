@@ -13,6 +13,7 @@ use corering_base::recent_misses::RecentMisses;
 use corering_format::compressed::DecompressedBlock;
 use corering_runtime::BLOCK;
 
+use super::fence::Fences;
 use super::row_index::RowIndex;
 
 /// Slots are allocated in rows of this size, so that blocks that are never read cost almost no
@@ -88,6 +89,7 @@ pub(super) struct IndexReservation {
     budget: Arc<CacheBudget>,
     bytes: u64,
     pub has_fences: bool,
+    pub has_sparse_fences: bool,
     pub has_copy: bool,
 }
 
@@ -155,18 +157,19 @@ impl BlockCache {
         self.budget.get_or_init(|| Arc::clone(budget));
     }
 
-    /// Reserves what the budget allows for the table's fence pointers, and for a copy of its index and
-    /// filter. Copies leave a quarter of it to fence pointers, which save more time per byte.
-    pub(super) fn reserve_for_index(&self, fence_bytes: u64, copy_bytes: u64) -> Option<IndexReservation> {
-        let budget = Arc::clone(self.budget.get()?);
-        let reserve = |bytes: u64, max: u64| {
-            let add = |used: u64| Some(used + bytes).filter(|used| *used <= max);
-            budget.index_bytes.try_update(Relaxed, Relaxed, add).is_ok()
+    /// Reserves what the budget allows for the fence pointers of this many blocks, and for a copy of
+    /// the index and filter. Copies, dense fences and sparse fences save more time per byte in this
+    /// order, so each leaves an eighth of the budget to the next.
+    pub(super) fn reserve_for_index(&self, blocks: u64, copy_bytes: u64) -> Option<IndexReservation> {
+        let (budget, mut bytes) = (Arc::clone(self.budget.get()?), 0);
+        let mut reserve = |more: u64, eighths_left: u64| {
+            let add = |used: u64| Some(used + more).filter(|used| *used <= budget.max - budget.max / 8 * eighths_left);
+            budget.index_bytes.try_update(Relaxed, Relaxed, add).inspect(|_| bytes += more).is_ok()
         };
-        let has_fences = reserve(fence_bytes, budget.max);
-        let has_copy = has_fences && reserve(copy_bytes, budget.max - budget.max / 4);
-        let bytes = u64::from(has_fences) * fence_bytes + u64::from(has_copy) * copy_bytes;
-        Some(IndexReservation { budget, bytes, has_fences, has_copy })
+        let has_fences = reserve(blocks * Fences::BYTES_PER_BLOCK, 1);
+        let has_copy = has_fences && reserve(copy_bytes, 2);
+        let has_sparse_fences = !has_fences && reserve(blocks * Fences::SPARSE_BYTES_PER_BLOCK, 0);
+        Some(IndexReservation { budget, bytes, has_fences, has_sparse_fences, has_copy })
     }
 
     /// Whether the budget is exceeded by more than a running eviction explains, because a reader still

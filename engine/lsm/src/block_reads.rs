@@ -228,7 +228,7 @@ impl Table {
         }
         // While memory is short, the copy may not come from the page cache.
         let was_short = self.map.is_short_of_memory();
-        let stored = self.copy_block(handle, on_miss)?;
+        let stored = self.copy_block(handle, number, on_miss)?;
         Ok(match self.verify_stored(&stored, handle, number)? {
             VerifiedBlock::Owned(block) => VerifiedBlock::Owned(block),
             VerifiedBlock::InPlace(_) if was_short || self.verifies_reads() || self.map.is_short_of_memory() => {
@@ -239,7 +239,7 @@ impl Table {
     }
 
     /// A copy of the block as it is stored, unverified.
-    pub(super) fn copy_block(&self, handle: BlockHandle, on_miss: OnMiss) -> Result<Arc<[u8]>> {
+    pub(super) fn copy_block(&self, handle: BlockHandle, number: usize, on_miss: OnMiss) -> Result<Arc<[u8]>> {
         let mut stored: Arc<[u8]> = std::iter::repeat_n(0, handle.len as usize).collect();
         let (at, buffer) = (handle.at as usize, Arc::get_mut(&mut stored).expect("the buffer is not shared yet"));
         let is_read = match on_miss {
@@ -247,7 +247,7 @@ impl Table {
             OnMiss::Fail => self.map.try_read(at, buffer),
         };
         if !is_read.map_err(|error| self.read_error(handle.at, error))? {
-            return Err(self.miss_of_copy(byte_range(handle)));
+            return Err(self.miss_of_copy(handle, number));
         }
         self.note_read(handle.at);
         Ok(stored)

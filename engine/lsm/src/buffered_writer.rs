@@ -1,40 +1,48 @@
 //! Sequential direct I/O for a new file, through the shard's executor.
 //!
-//! Guards: `finish` returns only after a sync that covers every byte. With the buffers of a bulk
-//! load, it has also read every byte back.
+//! Guards: `finish` returns only after a sync that covers every byte. If its buffers ask for that, it
+//! has also read every byte back.
 
 use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_runtime::{AlignedBuf, BLOCK, Executor, File, IoBuf, IoDone, IoOp, LocalFuture, UNSYNCED_MAX};
+use futures_lite::future::poll_once;
+
+use super::write_verifier::WriteVerifier;
 
 /// Bytes per write: large enough for the disk's full rate, small enough not to delay other syncs.
 pub(super) const WRITE_LEN: usize = 256 << 10;
 /// A bulk load is not paced, and fills a smaller buffer before a sync has returned.
 const LOAD_WRITE_LEN_MAX: usize = AlignedBuf::HUGE_PAGE_LEN;
 
-/// The two buffers of a table writer. A job that writes many small tables passes them on, because
+/// The buffers of a table writer. A job that writes many small tables passes them on, because
 /// aligned allocations between those of the open tables fragment the heap.
 pub struct WriteBuffers {
     first: AlignedBuf,
     /// Allocated once the first is full.
     second: Option<AlignedBuf>,
-    reads_back: bool,
+    /// Receives what is read back.
+    third: Option<AlignedBuf>,
 }
 
 impl Default for WriteBuffers {
     fn default() -> WriteBuffers {
-        WriteBuffers { first: AlignedBuf::zeroed(WRITE_LEN), second: None, reads_back: false }
+        WriteBuffers { first: AlignedBuf::zeroed(WRITE_LEN), second: None, third: None }
     }
 }
 
 impl WriteBuffers {
-    /// Buffers that are larger than the default ones, as far as `budget_bytes` allows. The writer
-    /// also reads its finished file back into them, which leaves the page cache alone.
+    /// With these, the writer reads its file back as it goes, past the page cache.
+    pub fn reading_back() -> WriteBuffers {
+        WriteBuffers::for_bulk_load(0)
+    }
+
+    /// Like [`WriteBuffers::reading_back`], but larger, as far as `budget_bytes` allows.
     pub fn for_bulk_load(budget_bytes: u64) -> WriteBuffers {
-        let len = (budget_bytes / 2).clamp(WRITE_LEN as u64, LOAD_WRITE_LEN_MAX as u64);
-        WriteBuffers { first: AlignedBuf::zeroed(len as usize), second: None, reads_back: true }
+        let len = (budget_bytes / 3).clamp(WRITE_LEN as u64, LOAD_WRITE_LEN_MAX as u64) as usize;
+        WriteBuffers { first: AlignedBuf::zeroed(len), second: None, third: Some(AlignedBuf::zeroed(len)) }
     }
 }
 
@@ -50,11 +58,12 @@ pub(super) struct BufferedWriter {
     offset: u64,
     /// The write in flight, and its offset.
     pending_write: Option<(u64, LocalFuture<'static, IoDone>)>,
-    /// The sync in flight, which makes everything before `sync_offset` durable.
+    /// The sync in flight, which makes everything before `sync_offset` durable. Writes go on beside it.
     pending_sync: Option<LocalFuture<'static, IoDone>>,
     sync_offset: u64,
-    /// The checksum of each write, if the file will be read back.
-    checksums: Option<Vec<u32>>,
+    /// Everything before this offset is durable.
+    durable: u64,
+    verifier: Option<WriteVerifier>,
 }
 
 impl BufferedWriter {
@@ -69,7 +78,8 @@ impl BufferedWriter {
             pending_write: None,
             pending_sync: None,
             sync_offset: 0,
-            checksums: buffers.reads_back.then(Vec::new),
+            durable: 0,
+            verifier: buffers.third.map(WriteVerifier::new),
         }
     }
 
@@ -109,13 +119,20 @@ impl BufferedWriter {
             return Ok(());
         }
         assert!(self.filled.is_multiple_of(BLOCK));
-        if let Some(checksums) = &mut self.checksums {
-            checksums.push(crc32fast::hash(&self.buf[..self.filled]));
-        }
-        let next = self.wait_for_io().await?.or_else(|| self.spare.take());
+        let next = self.wait_for_write().await?.or_else(|| self.spare.take());
         let next = next.unwrap_or_else(|| AlignedBuf::zeroed(self.buf.len()));
         if self.offset - self.sync_offset >= UNSYNCED_MAX {
-            self.start_sync();
+            self.start_sync().await?;
+        } else if let Some(sync) = &mut self.pending_sync
+            && let Some(synced) = poll_once(sync).await
+        {
+            self.on_synced(synced)?;
+        }
+        if let Some(verifier) = &mut self.verifier {
+            verifier.record(&self.buf[..self.filled]);
+            if let Err(error) = verifier.step(&*self.executor, &self.file, self.durable).await {
+                return self.wait_for_sync().await.and(Err(error));
+            }
         }
         let buf = std::mem::replace(&mut self.buf, next);
         let op = IoOp::Write { offset: self.offset, buf: IoBuf::heap(buf, self.filled) };
@@ -125,45 +142,47 @@ impl BufferedWriter {
         Ok(())
     }
 
-    /// Waits for the I/O in flight, and returns the written buffer. If both write and sync fail,
-    /// the sync error is returned, because it is fatal.
-    async fn wait_for_io(&mut self) -> Result<Option<AlignedBuf>> {
-        let written = match self.pending_write.take() {
-            Some((at, written)) => Some((at, written.await.written())),
-            None => None,
-        };
-        if let Some(synced) = self.pending_sync.take() {
-            synced.await.result.map_err(|error| Error::io("sync", self.file.path(), error))?;
+    /// Waits for the write in flight, and returns its buffer. If both it and a sync fail, the sync's
+    /// error is returned, because it is fatal.
+    async fn wait_for_write(&mut self) -> Result<Option<AlignedBuf>> {
+        let Some((at, write)) = self.pending_write.take() else { return Ok(None) };
+        match write.await.written() {
+            Ok(buf) => Ok(Some(buf.into_heap())),
+            Err(error) => self.wait_for_sync().await.and(Err(Error::io_at("write", self.file.path(), at, error))),
         }
-        let Some((at, buf)) = written else { return Ok(None) };
-        let buf = buf.map_err(|error| Error::io_at("write", self.file.path(), at, error))?;
-        Ok(Some(buf.into_heap()))
     }
 
-    /// Starts a sync of everything written so far.
-    fn start_sync(&mut self) {
+    async fn wait_for_sync(&mut self) -> Result<()> {
+        let Some(sync) = &mut self.pending_sync else { return Ok(()) };
+        let synced = sync.await;
+        self.on_synced(synced)
+    }
+
+    fn on_synced(&mut self, synced: IoDone) -> Result<()> {
+        self.pending_sync = None;
+        synced.result.map_err(|error| Error::io("sync", self.file.path(), error))?;
+        self.durable = self.sync_offset;
+        Ok(())
+    }
+
+    /// Waits for the previous sync, and starts one of everything written so far.
+    async fn start_sync(&mut self) -> Result<()> {
+        self.wait_for_sync().await?;
         self.pending_sync = Some(self.executor.io(&self.file, IoOp::SyncData));
         self.sync_offset = self.offset;
+        Ok(())
     }
 
     /// Writes the rest, and makes all of it durable.
     pub async fn finish(mut self) -> Result<WriteBuffers> {
         self.write().await?;
-        let second = self.wait_for_io().await?;
-        self.start_sync();
-        self.wait_for_io().await?;
-        let mut first = self.buf;
-        // Every write but the last was a full buffer.
-        for (offset, checksum) in (0..self.offset).step_by(first.len()).zip(self.checksums.iter().flatten()) {
-            let len = (self.offset - offset).min(first.len() as u64) as usize;
-            let read = self.executor.io(&self.file, IoOp::Read { offset, buf: IoBuf::heap(first, len) }).await;
-            let read_len = read.result.map_err(|error| Error::io_at("read back", self.file.path(), offset, error))?;
-            first = read.buf.expect("a read returns its buffer").into_heap();
-            if read_len != len || crc32fast::hash(&first[..len]) != *checksum {
-                let what = format!("the {len} bytes that were read back differ from those that were written");
-                return Err(Error::corrupt(self.file.path(), offset, what));
-            }
-        }
-        Ok(WriteBuffers { first, second, reads_back: self.checksums.is_some() })
+        let second = self.wait_for_write().await?;
+        self.start_sync().await?;
+        self.wait_for_sync().await?;
+        let third = match self.verifier {
+            Some(verifier) => Some(verifier.finish(&*self.executor, &self.file).await?),
+            None => None,
+        };
+        Ok(WriteBuffers { first: self.buf, second, third })
     }
 }

@@ -71,7 +71,10 @@ fn lower_bound_in_group(numbers: &[u128], group: usize, number: u128) -> usize {
     begin + group.iter().map(|at| usize::from(*at < number)).sum::<usize>()
 }
 
-/// The fence pointers of one SSTable.
+/// Blocks per fence if the fences are sparse.
+const SPARSE_STEP: usize = 16;
+
+/// The fence pointers of one SSTable: one for each block, sparse ones without handles, or none.
 #[derive(Default)]
 pub struct Fences {
     /// Length of the prefix that all keys of the table share.
@@ -82,20 +85,32 @@ pub struct Fences {
 
 impl Fences {
     pub const BYTES_PER_BLOCK: u64 = 33;
+    pub const SPARSE_BYTES_PER_BLOCK: u64 = 1;
 
     /// Builds the fences from each block's handle and last key. No key of the table is before
     /// `first`.
     pub fn new(first: (Keyspace, &[u8]), blocks: &[(BlockHandle, (Keyspace, &[u8]))]) -> Fences {
+        Fences { handles: blocks.iter().map(|(handle, _)| *handle).collect(), ..Fences::with_step(first, blocks, 1) }
+    }
+
+    /// Like [`Fences::new`], in little memory. A search ends within a page or two of the index.
+    pub fn sparse(first: (Keyspace, &[u8]), blocks: &[(BlockHandle, (Keyspace, &[u8]))]) -> Fences {
+        Fences::with_step(first, blocks, SPARSE_STEP)
+    }
+
+    fn with_step(first: (Keyspace, &[u8]), blocks: &[(BlockHandle, (Keyspace, &[u8]))], step: usize) -> Fences {
         let last = blocks.last().map_or(first, |(_, last)| *last);
         let shared = first.1.iter().zip(last.1).take_while(|(a, b)| a == b).count();
         let skip = if first.0 == last.0 { shared } else { 0 };
-        let fences = blocks.iter().map(|(_, (keyspace, key))| fence(*keyspace, key, skip)).collect();
-        Fences { skip, fences: SearchTree::new(fences), handles: blocks.iter().map(|(handle, _)| *handle).collect() }
+        let ends = blocks.iter().skip(step - 1).step_by(step);
+        let fences = ends.map(|(_, (keyspace, key))| fence(*keyspace, key, skip)).collect();
+        Fences { skip, fences: SearchTree::new(fences), handles: Box::default() }
     }
 
+    /// Whether each block has a fence.
     #[inline]
-    pub fn is_empty(&self) -> bool {
-        self.handles.is_empty()
+    pub fn is_dense(&self) -> bool {
+        !self.handles.is_empty()
     }
 
     #[inline]
@@ -105,7 +120,7 @@ impl Fences {
 
     /// Returns false only if the block's last key is not this key of the table.
     pub(super) fn may_end_with(&self, block: usize, keyspace: Keyspace, key: &[u8]) -> bool {
-        self.fences.numbers.get(block).is_none_or(|last| *last == fence(keyspace, key, self.skip))
+        !self.is_dense() || self.fences.numbers.get(block).is_none_or(|last| *last == fence(keyspace, key, self.skip))
     }
 
     /// Returns the candidates for the first block that does not end before the key. The range's end
@@ -119,6 +134,14 @@ impl Fences {
             .step_by(CACHE_LINE / size_of::<BlockHandle>())
             .for_each(|handle| prefetch(std::ptr::from_ref(handle).cast()));
         self.fences.equal_range_in(group, fence)
+    }
+
+    /// Like [`Fences::narrow`], for a table of this many blocks whose fences are not dense.
+    #[inline(never)]
+    pub fn narrow_sparse(&self, keyspace: Keyspace, key: &[u8], blocks: usize) -> Range<usize> {
+        let steps = self.fences.equal_range(fence(keyspace, key, self.skip));
+        let is_last = steps.end == self.fences.numbers.len();
+        steps.start * SPARSE_STEP..if is_last { blocks } else { (steps.end + 1) * SPARSE_STEP - 1 }
     }
 }
 
@@ -167,6 +190,15 @@ mod tests {
         }
     }
 
+    #[test]
+    fn sparse_fences_leave_one_step_to_search() {
+        let keys = Vec::from_iter((0..1_000_u32).map(|n| (2 * n).to_be_bytes()));
+        let blocks = Vec::from_iter(keys.iter().map(|key| (BlockHandle { at: 0, len: 1 }, (Keyspace(0), &key[..]))));
+        let fences = Fences::sparse(blocks[0].1, &blocks);
+        let narrowed = [1_u32, 701, 1_997].map(|n| fences.narrow_sparse(Keyspace(0), &n.to_be_bytes(), blocks.len()));
+        assert_eq!(narrowed, [0..15, 336..351, 992..1_000]);
+    }
+
     proptest! {
         #[test]
         fn the_narrowed_range_contains_the_target_block(
@@ -181,10 +213,13 @@ mod tests {
             // Every key but the first ends a block.
             let place = |(keyspace, key)| (BlockHandle { at: 0, len: 1 }, (keyspace, key));
             let blocks: Vec<_> = keys[1..].iter().map(|(keyspace, key)| place((*keyspace, &key[..]))).collect();
-            let fences = Fences::new((keys[0].0, &keys[0].1), &blocks);
-            let right = keys[1..].partition_point(|key| *key < probe);
-            let narrowed = fences.narrow(probe.0, &probe.1);
-            prop_assert!(narrowed.start <= right && right <= narrowed.end, "{:?} {}", narrowed, right);
+            let (first, right) = ((keys[0].0, &keys[0].1[..]), keys[1..].partition_point(|key| *key < probe));
+            let dense = Fences::new(first, &blocks).narrow(probe.0, &probe.1);
+            let others = [Fences::sparse(first, &blocks), Fences::default()];
+            for narrowed in others.map(|it| it.narrow_sparse(probe.0, &probe.1, blocks.len())).into_iter().chain([dense]) {
+                prop_assert!(narrowed.start <= right && right <= narrowed.end, "{:?} {}", narrowed, right);
+                prop_assert!(narrowed.end <= blocks.len());
+            }
         }
     }
 }

@@ -92,6 +92,10 @@ impl TableFile {
 }
 
 impl MappedFile for TableFile {
+    fn path(&self) -> &Path {
+        &self.path
+    }
+
     fn note_failed_read(&self, at: u64, error: &Error) {
         if error.is_failed_read()
             && self.unreadable_at.compare_exchange(READABLE, at, Ordering::Relaxed, Ordering::Relaxed).is_ok()
@@ -179,12 +183,12 @@ impl Table {
 
     /// The error of a read that must not wait for these bytes of the file.
     pub(super) fn miss(&self, bytes: std::ops::Range<usize>) -> Error {
-        corering_runtime::ColdRange::error(self.path(), &self.map, bytes, Arc::clone(&self.file) as _)
+        corering_runtime::ColdRange::error(&self.map, bytes, Arc::clone(&self.file) as _)
     }
 
-    /// The same for a read that copies them.
-    pub(super) fn miss_of_copy(&self, bytes: std::ops::Range<usize>) -> Error {
-        corering_runtime::ColdRange::error_of_copy(self.path(), &self.map, bytes, Arc::clone(&self.file) as _)
+    /// The same for a read that copies a block.
+    pub(super) fn miss_of_copy(&self, handle: BlockHandle, number: usize) -> Error {
+        corering_runtime::ColdRange::error_of_copy(&self.map, byte_range(handle), number, Arc::clone(&self.file) as _)
     }
 
     /// Whether no other `Table` shares the file.

@@ -78,7 +78,10 @@ impl Table {
     /// there is none. The key must be within the table's bounds.
     pub(super) fn search(&self, keyspace: Keyspace, key: &[u8], ts: CommitTs) -> Result<usize> {
         let sections @ Sections { fences, .. } = self.sections(OnMiss::Wait)?;
-        let candidates = if fences.is_empty() { 0..self.block_count() } else { fences.narrow(keyspace, key) };
+        let candidates = match fences.is_dense() {
+            true => fences.narrow(keyspace, key),
+            false => fences.narrow_sparse(keyspace, key, self.block_count()),
+        };
         if candidates.is_empty() {
             return Ok(candidates.start);
         }

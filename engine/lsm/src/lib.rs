@@ -61,6 +61,7 @@ mod tests;
 pub mod value_gc;
 pub mod value_tables;
 pub mod verify;
+mod write_verifier;
 pub mod writer;
 
 use corering_base::ids::CommitTs;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
-use corering_runtime::OnMiss;
+use corering_runtime::{ColdRange, OnMiss};
 
 use super::file::{ReadPurpose, Table};
 use super::mem_cursor::MemCursor;
@@ -63,6 +63,26 @@ impl ReadState {
         miss: impl Into<MissPolicy<'a>>,
     ) -> Result<Lookup<'a>> {
         self.find(keyspace, key, at, |hash| self.get_older(keyspace, key, hash, at, miss.into()))
+    }
+
+    /// Continues a [`ReadState::get_stored`] of the same key that stopped at `cold`, without repeating
+    /// its searches. Both must see all commits of the tables.
+    pub fn resume_get<'a>(
+        &'a self,
+        cold: &ColdRange,
+        keyspace: Keyspace,
+        key: &[u8],
+        at: CommitTs,
+        miss: MissPolicy<'a>,
+    ) -> Result<Lookup<'a>> {
+        let mut tables = self.tables.runs().iter().flat_map(|run| run.tables_of(keyspace, key));
+        if let Some((table, number)) = tables.find_map(|table| Some((table, cold.block_in(&table.map)?)))
+            && let Ok(found) = table.get_in_block(number, keyspace, key, Table::hash(keyspace, key), at, miss)
+            && found != Lookup::Missing
+        {
+            return Ok(self.range_tombstones.apply(keyspace, key, at, found));
+        }
+        self.get_stored(keyspace, key, at, miss)
     }
 
     /// The commit of the key's newest version at or before `at`. It reads no large value.

@@ -17,7 +17,7 @@ impl Table {
         let mut end = 0;
         for number in 0..self.block_count() {
             let Some(handle) = self.block_after(end, number)? else { return Ok(None) };
-            let stored = self.copy_block(handle, OnMiss::Wait)?;
+            let stored = self.copy_block(handle, number, OnMiss::Wait)?;
             let opened =
                 VerifiedBlock::open_with(&stored, handle.len, self.block_id(number), self.decryptor.as_deref());
             let Ok(opened) = opened else { return Ok(None) };

@@ -17,7 +17,7 @@ use super::compaction::{RunTarget, TABLE_BYTES};
 use super::file::{ReadPurpose, TableIdentity, file_name};
 use super::gap::Gap;
 use super::value_tables::ValueTables;
-use super::writer::TableWriter;
+use super::writer::{TableWriter, WriteBuffers};
 
 /// Where a run's large values go.
 #[derive(Clone, Copy, Default)]
@@ -37,6 +37,9 @@ pub struct RunLayout<'a> {
     pub large_values: LargeValues<'a>,
     /// No table ends before it has this size on disk, so that a large shard has few enough.
     pub table_bytes_min: u64,
+    /// Whether the tables of keys, and the value tables, are read back while they are written.
+    pub reads_back_keys: bool,
+    pub reads_back_values: bool,
 }
 
 /// The tables of a run that is being written.
@@ -79,7 +82,7 @@ impl<'a> RunBuilder<'a> {
     pub fn table(&mut self) -> Result<&mut TableWriter> {
         match &mut self.current {
             Some(table) => Ok(table),
-            none => Ok(none.insert(create_table(&mut self.target, &mut self.ids)?)),
+            none => Ok(none.insert(create_table(&mut self.target, &mut self.ids, self.layout.reads_back_keys)?)),
         }
     }
 
@@ -87,7 +90,10 @@ impl<'a> RunBuilder<'a> {
     pub(super) fn value_table(&mut self) -> Result<&mut TableWriter> {
         match &mut self.current_values {
             Some(table) => Ok(table),
-            none => Ok(none.insert(create_table(&mut self.target, &mut self.ids)?.with_role(TableRole::Values))),
+            none => {
+                let table = create_table(&mut self.target, &mut self.ids, self.layout.reads_back_values)?;
+                Ok(none.insert(table.with_role(TableRole::Values)))
+            }
         }
     }
 
@@ -173,12 +179,13 @@ impl<'a> RunBuilder<'a> {
     }
 }
 
-fn create_table(target: &mut RunTarget<'_>, ids: &mut Vec<u64>) -> Result<TableWriter> {
+fn create_table(target: &mut RunTarget<'_>, ids: &mut Vec<u64>, reads_back: bool) -> Result<TableWriter> {
     let id = (target.next_file)();
     let identity = TableIdentity { db_id: target.db_id, shard: target.shard, id };
     let executor = Rc::clone(&target.executor);
-    let table =
-        TableWriter::create(executor, target.fs, target.dir, identity, target.ring_version, target.compression)?;
+    let buffers = if reads_back { WriteBuffers::reading_back() } else { WriteBuffers::default() };
+    let RunTarget { fs, dir, ring_version, compression, .. } = *target;
+    let table = TableWriter::with_buffers(executor, fs, dir, identity, ring_version, compression, buffers)?;
     ids.push(id);
     Ok(table)
 }

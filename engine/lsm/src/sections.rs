@@ -2,8 +2,8 @@
 //!
 //! Guards: both sections are verified before their first use. They are copied into memory while
 //! the budget allows, and otherwise read in place, where the kernel can evict them. A lookup in place
-//! verifies the bytes that its result depends on. Once the budget is used up, a table gets no fence
-//! pointers either.
+//! verifies the bytes that its result depends on. As the budget runs out, a table gets sparse fence
+//! pointers, and then none.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
@@ -26,7 +26,7 @@ pub(super) struct Sections {
     bytes: Mapping,
     index: Range<usize>,
     bloom: Range<usize>,
-    /// Empty if the budget does not allow them.
+    /// Sparse or empty if the budget allows no more.
     pub fences: Fences,
     /// `None` for a table that no shard serves.
     reservation: Option<IndexReservation>,
@@ -161,7 +161,7 @@ impl Table {
     }
 
     fn reserve_for_sections(&self) -> Option<IndexReservation> {
-        self.cache().reserve_for_index(self.block_count() as u64 * Fences::BYTES_PER_BLOCK, self.index_bytes())
+        self.cache().reserve_for_index(self.block_count() as u64, self.index_bytes())
     }
 
     /// A copy for a lookup that has met damage in `sections`. The first call reads the whole table.
@@ -237,10 +237,12 @@ impl Table {
                 return Err(Error::corrupt(self.path(), footer.index.start, what));
             }
         }
-        if sections.reservation.as_ref().is_some_and(|reserved| !reserved.has_fences) {
-            return Ok(sections);
-        }
-        let fences = Fences::new((footer.meta.lower.keyspace, footer.meta.lower.prefix()), &fenced);
+        let first = (footer.meta.lower.keyspace, footer.meta.lower.prefix());
+        let fences = match &sections.reservation {
+            Some(reserved) if reserved.has_sparse_fences => Fences::sparse(first, &fenced),
+            Some(reserved) if !reserved.has_fences => Fences::default(),
+            _ => Fences::new(first, &fenced),
+        };
         Ok(Sections { fences, ..sections })
     }
 }

@@ -25,7 +25,7 @@ use super::compaction::{Progress, RunTarget, yield_or_sleep};
 use super::file::{ReadPurpose, Table};
 use super::gap::Gap;
 use super::read_state::ReadState;
-use super::run_builder::RunBuilder;
+use super::run_builder::{RunBuilder, RunLayout};
 use super::table_set::TableSet;
 
 /// Values that a survey samples. The standard error of each share is 3 % at most.
@@ -160,10 +160,14 @@ pub fn live_values(tables: &TableSet, table: &Arc<Table>, blocks: Range<usize>) 
 }
 
 /// Writes the values as one value table. `None` if there are none.
-pub async fn write_values(mut values: Vec<LiveValue>, target: RunTarget<'_>) -> Result<Option<TableMeta>> {
+pub async fn write_values(
+    mut values: Vec<LiveValue>,
+    target: RunTarget<'_>,
+    reads_back: bool,
+) -> Result<Option<TableMeta>> {
     values.sort_by(|one, other| cmp_versions(one.version(), other.version()));
     values.dedup_by(|one, other| one.version() == other.version());
-    let mut run = RunBuilder::new(target);
+    let mut run = RunBuilder::with_layout(target, RunLayout { reads_back_values: reads_back, ..RunLayout::default() });
     let written = copy_values(&values, &mut run).await;
     if written.is_err() {
         run.discard();
@@ -194,7 +198,7 @@ async fn copy_values(values: &[LiveValue], run: &mut RunBuilder<'_>) -> Result<O
         let block = if handle.len as usize >= IN_PLACE_LEN_MIN {
             Some(read_without_blocking(&*executor, |on_miss| table.read_block(handle, *number, on_miss)).await?)
         } else {
-            copy = read_without_blocking(&*executor, |on_miss| table.copy_block(handle, on_miss)).await?;
+            copy = read_without_blocking(&*executor, |on_miss| table.copy_block(handle, *number, on_miss)).await?;
             if is_compressed(&copy) && table.decryptor.is_none() {
                 table.check_crc(&copy, handle, *number).map_err(|error| table.record_damage(*number, error))?;
                 run.value_table()?.add_compressed(version, is_first, Arc::make_mut(&mut copy)).await?;

@@ -41,6 +41,8 @@ impl OnMiss {
 
 /// The owner of a mapped file.
 pub trait MappedFile: Send + Sync {
+    fn path(&self) -> &Path;
+
     /// The load of the [`ColdRange`] that starts at `at` has failed.
     fn note_failed_read(&self, at: u64, error: &Error);
 }
@@ -48,29 +50,33 @@ pub trait MappedFile: Send + Sync {
 /// Bytes of a mapped file that a read needs, and that are not in memory.
 #[derive(Clone)]
 pub struct ColdRange {
-    path: Arc<Path>,
     map: Mapping,
     range: Range<usize>,
-    /// The reader copies the bytes, so they need not be in the mapping.
-    is_copied: bool,
+    /// The number of a block that the reader copies, so that it need not be in the mapping.
+    copied_block: Option<usize>,
     /// Keeps the file from being truncated.
     owner: Arc<dyn MappedFile>,
 }
 
 impl ColdRange {
-    /// The error of a read that needs this range of the file at `path`.
-    pub fn error(path: &Path, map: &Mapping, range: Range<usize>, owner: Arc<dyn MappedFile>) -> Error {
-        ColdRange { path: path.into(), map: Arc::clone(map), range, is_copied: false, owner }.into_error()
+    /// The error of a read that needs this range of the owner's file.
+    pub fn error(map: &Mapping, range: Range<usize>, owner: Arc<dyn MappedFile>) -> Error {
+        ColdRange { map: Arc::clone(map), range, copied_block: None, owner }.into_error()
     }
 
-    /// The same for a miss of [`Mapped::try_read`](crate::Mapped::try_read).
-    pub fn error_of_copy(path: &Path, map: &Mapping, range: Range<usize>, owner: Arc<dyn MappedFile>) -> Error {
-        ColdRange { path: path.into(), map: Arc::clone(map), range, is_copied: true, owner }.into_error()
+    /// The same for a miss of [`Mapped::try_read`](crate::Mapped::try_read) of the block with this number.
+    pub fn error_of_copy(map: &Mapping, range: Range<usize>, block: usize, owner: Arc<dyn MappedFile>) -> Error {
+        ColdRange { map: Arc::clone(map), range, copied_block: Some(block), owner }.into_error()
     }
 
     fn into_error(self) -> Error {
-        let (path, at) = (self.path.to_path_buf(), self.range.start as u64);
+        let (path, at) = (self.owner.path().to_path_buf(), self.range.start as u64);
         Error::io_at("read", path, at, io::Error::new(io::ErrorKind::WouldBlock, self))
+    }
+
+    /// The number of the block, if the read was copying one from this mapping.
+    pub fn block_in(&self, map: &Mapping) -> Option<usize> {
+        self.copied_block.filter(|_| Arc::ptr_eq(&self.map, map))
     }
 
     /// The range at which this read stopped, if it did.
@@ -87,7 +93,7 @@ impl ColdRange {
     /// Loads the range into memory. The read starts before the first poll, so that several loads
     /// overlap.
     pub fn load<'a>(&self, executor: &'a dyn Executor) -> LocalFuture<'a, Result<()>> {
-        let planned = self.is_copied.then(|| self.map.plan_direct_read(self.range.clone())).flatten();
+        let planned = self.copied_block.and_then(|_| self.map.plan_direct_read(self.range.clone()));
         let Some(DirectRead { file, at, buf }) = planned else { return self.load_into_cache(executor) };
         let (reading, cold) = (executor.io(file, IoOp::Read { offset: at as u64, buf }), self.clone());
         Box::pin(async move {
@@ -102,13 +108,13 @@ impl ColdRange {
     }
 
     fn load_into_cache<'a>(&self, executor: &'a dyn Executor) -> LocalFuture<'a, Result<()>> {
-        let ColdRange { path, map, range, owner, .. } = self.clone();
+        let ColdRange { map, range, owner, .. } = self.clone();
         let Some(file) = map.file().cloned() else {
             map.begin_fetch(range.clone());
             let at = range.start as u64;
             return Box::pin(async move {
                 let (loaded, owner) = off_core(executor, move || (map.load_blocking(range), owner)).await;
-                let loaded = loaded.map_err(|error| Error::io_at("read", &*path, at, error));
+                let loaded = loaded.map_err(|error| Error::io_at("read", owner.path(), at, error));
                 loaded.inspect_err(|error| owner.note_failed_read(at, error))
             });
         };

@@ -229,7 +229,7 @@ impl BackupWriter<'_> {
                 let written = if intact.is_empty() {
                     write_placeholder(target).await
                 } else {
-                    write_values(intact, target).await
+                    write_values(intact, target, false).await
                 };
                 (Vec::from_iter(written?), gaps)
             }

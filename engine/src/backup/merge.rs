@@ -248,7 +248,7 @@ async fn add_run(
         progress: None,
         extent: WriteExtent::Full,
     };
-    let written = write_run_as(sources, target, retention, RunLayout { large_values, table_bytes_min: 0 }).await?;
+    let written = write_run_as(sources, target, retention, RunLayout { large_values, ..RunLayout::default() }).await?;
     for table in &written.tables {
         copier.check(&open_table(&*env.fs, &dir, env.db_id, shard, table)?).await?;
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use corering_base::error::Result;
 use corering_base::ids::Keyspace;
 use corering_base::now::Now;
-use corering_base::pending::{Completer, Pending};
+use corering_base::pending::{Completer, Pending, pending};
 use corering_base::value::{Value, ValueRef};
 use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
@@ -132,7 +132,12 @@ impl Client {
         });
         let found = match found.now() {
             Ok(Ok(Found::Value(value))) => return Pending::ready(Ok(value)),
-            Ok(found) => Pending::ready(found),
+            Ok(Ok(Found::Cold(cold))) => {
+                let (completer, result) = pending(None);
+                self.finish_get(keyspace, key, *cold, completer);
+                return result;
+            }
+            Ok(Err(error)) => return Pending::ready(Err(error)),
             Err(found) => found,
         };
         let client = self.clone();
@@ -154,14 +159,12 @@ impl Client {
         // The active memtable has since received later commits, which the get must not see.
         let at = state.tables.max_ts();
         handle.jobs.start(TaskClass::Foreground, completer, async move |tasks| {
-            let read =
-                |on_miss| match live(state.get_stored(keyspace, &key, at, Scratch::default().policy(on_miss))?, || now)
-                {
-                    Some(stored) => client
-                        .reads(on_miss)
-                        .with_whole(&state, keyspace, &key, stored, |value| value.map(ValueRef::to_value)),
-                    None => Ok(None),
-                };
+            let read = |on_miss| {
+                let scratch = Scratch::default();
+                let found = state.resume_get(&cold, keyspace, &key, at, scratch.policy(on_miss))?;
+                let Some(stored) = live(found, || now) else { return Ok(None) };
+                client.reads(on_miss).with_whole(&state, keyspace, &key, stored, |value| value.map(ValueRef::to_value))
+            };
             cold.load(&*tasks.executor).await?;
             read_without_blocking(&*tasks.executor, read).await
         });

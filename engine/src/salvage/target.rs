@@ -152,7 +152,7 @@ impl Target {
             progress: None,
             extent: WriteExtent::Full,
         };
-        let layout = RunLayout { large_values: LargeValues::Inline(tables.values()), table_bytes_min: 0 };
+        let layout = RunLayout { large_values: LargeValues::Inline(tables.values()), ..RunLayout::default() };
         let written = write_run_as(&sources, target, &retention, layout).await?;
         drop((sources, tables));
         // The tables rebuilt from corrupt ones are no longer needed.

@@ -15,9 +15,8 @@ fn sources() -> Vec<(PathBuf, String)> {
     files
 }
 
-/// The modules that may use `unsafe`: for C pointers, handle slots, the wipe-on-fork page, and the
-/// one block in the guard macro.
-const UNSAFE_MODULES: [&str; 4] = ["raw.rs", "registry.rs", "process.rs", "guard.rs"];
+/// The modules that may use `unsafe`: for C pointers, handle slots, and the one block in the guard macro.
+const UNSAFE_MODULES: [&str; 3] = ["raw.rs", "registry.rs", "guard.rs"];
 
 #[test]
 fn unsafe_blocks_are_only_in_the_allowed_modules() {

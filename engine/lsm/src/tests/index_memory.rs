@@ -29,7 +29,7 @@ fn tables_beyond_the_budget_are_searched_in_their_index() {
         let run = reopen(&mut shard, &budget);
         shard.check_gets(CommitTs(shard.ts));
         let has_fences =
-            Vec::from_iter(run.tables().iter().map(|table| !table.sections.get().unwrap().fences.is_empty()));
+            Vec::from_iter(run.tables().iter().map(|table| table.sections.get().unwrap().fences.is_dense()));
         assert!(has_fences.contains(&true) && has_fences.contains(&false) != all_have_fences, "{has_fences:?}");
     }
 }
@@ -46,7 +46,8 @@ fn no_later_damage_of_an_index_or_filter_in_place_hides_a_key() {
     let first = Arc::clone(shard.tables.tables().next().unwrap());
     let (intact, footer) = (shard.bench.fs.contents(first.path()), first.footer());
     let fence_bytes = first.block_count() as u64 * crate::fence::Fences::BYTES_PER_BLOCK;
-    for (budget, has_damaged_block) in [(0, false), (fence_bytes, false), (0, true), (fence_bytes, true)] {
+    let (none, sparse, dense) = (0, fence_bytes / 2, fence_bytes * 5 / 4);
+    for (budget, has_damaged_block) in [(none, false), (sparse, false), (dense, false), (none, true), (dense, true)] {
         let mut noticed = 0;
         for at in footer.index.clone().chain(footer.bloom.clone()) {
             let run = reopen(&mut shard, &Arc::new(CacheBudget::new(budget)));

@@ -19,6 +19,7 @@ use memmap2::{Advice, Mmap};
 
 use super::direct_reads::{DIRECT_LEN_MAX, DirectReads, Extent};
 use super::file::HostFile;
+use super::fork::ForkDetector;
 use super::sys;
 use crate::{AlignedBuf, BLOCK, DirectRead, File as _, IoBuf, Mapped, OnMiss, PendingReads, short_read_error};
 
@@ -46,6 +47,7 @@ pub struct MemoryPressure {
     memory: AtomicU64,
     mappings_created: AtomicU64,
     direct_reads: OnceLock<DirectReads>,
+    opener: ForkDetector,
     pub(super) pending_reads: Arc<PendingReads>,
 }
 
@@ -94,8 +96,6 @@ pub struct MappedFile {
     direct_file: OnceLock<Option<(Arc<dyn crate::File>, usize)>>,
     /// Unique within `memory_pressure`.
     number: u64,
-    /// The process that opened `file`.
-    pid: u32,
     /// One bit for each block that was fetched.
     fetched: Box<[AtomicU32]>,
     /// Start and end of the last readahead. Only a hint: pages wrongly assumed resident are faulted
@@ -120,7 +120,7 @@ impl Deref for MappedFile {
 impl MappedFile {
     /// A forked child may have closed the descriptor, and have another file under its number.
     fn descriptor(&self) -> Option<&HostFile> {
-        self.file.as_ref().filter(|_| self.pid == std::process::id()).map(|(file, _)| &**file)
+        self.file.as_ref().filter(|_| self.memory_pressure.opener.is_same_process()).map(|(file, _)| &**file)
     }
 
     /// Starts reading the window around a range that is not resident, if memory allows. Returns the
@@ -373,7 +373,6 @@ pub fn map_file(file: &File, kept: Option<HostFile>, memory_pressure: &Arc<Memor
         file: None,
         direct_file: OnceLock::new(),
         number: memory_pressure.mappings_created.fetch_add(1, Ordering::Relaxed),
-        pid: std::process::id(),
         fetched: (0..len.div_ceil(WINDOW_BYTES)).map(|_| AtomicU32::new(0)).collect(),
         ahead: Default::default(),
         memory_pressure: Arc::clone(memory_pressure),
@@ -418,6 +417,10 @@ mod tests {
     struct NoOwner;
 
     impl crate::MappedFile for NoOwner {
+        fn path(&self) -> &std::path::Path {
+            "f".as_ref()
+        }
+
         fn note_failed_read(&self, _: u64, error: &corering_base::error::Error) {
             panic!("{error}");
         }
@@ -458,7 +461,7 @@ mod tests {
         }
         pressure.record_eviction();
         let load = |range: &Range<usize>| {
-            let miss = crate::ColdRange::error_of_copy(&path, &(mapped.clone() as _), range.clone(), Arc::new(NoOwner));
+            let miss = crate::ColdRange::error_of_copy(&(mapped.clone() as _), range.clone(), 0, Arc::new(NoOwner));
             let executor = crate::InlineExecutor;
             futures_lite::future::block_on(crate::ColdRange::of(&miss).unwrap().load(&executor)).unwrap();
         };

@@ -6,6 +6,7 @@
 mod clock;
 mod direct_reads;
 mod file;
+mod fork;
 mod fs;
 mod in_use;
 mod lock;
@@ -24,6 +25,7 @@ use std::sync::Arc;
 
 pub use crate::glommio::{BlockingJobs, SharedThread};
 pub use clock::SystemClock;
+pub use fork::ForkDetector;
 pub use in_use::InUse;
 pub use map::{DESCRIPTORS_AMPLE, descriptors_for_mappings};
 pub use shard_pool::ShardPool;

@@ -22,6 +22,7 @@ use corering_lsm::value_gc::{survey_values, write_values};
 use corering_lsm::{Progress, ProgressCallback};
 use corering_runtime::{Executor, off_core};
 
+use super::writing::ReadBack;
 use super::{TURN_POLL_INTERVAL, TableManager};
 use crate::shard::follower_tables::is_transient;
 
@@ -267,8 +268,10 @@ impl TableManager {
             progress: Some(progress),
             extent: WriteExtent::Full,
         };
-        let written = match write_values(live, target).await {
-            Err(error @ Error::Corrupt { .. }) => {
+        let way = self.read_back_beside(self.size().1);
+        let is_in_input = |error: &Error| matches!(error, Error::Corrupt { path, .. } if inputs.iter().any(|run| run.tables()[0].path() == path));
+        let written = match write_values(live, target, way == ReadBack::WhileWriting).await {
+            Err(error) if is_in_input(&error) => {
                 tracing::warn!(shard = self.shard.0, %error, "a table keeps its garbage, because a value in it is damaged");
                 let is_known = inputs.iter().any(|run| run.tables()[0].damaged_blocks() > 0);
                 let suspects = inputs.iter().filter(|run| !is_known || run.tables()[0].damaged_blocks() > 0);
@@ -282,7 +285,7 @@ impl TableManager {
         }
         let read_back = async {
             self.sync_tables_dir(&**executor).await?;
-            self.read_back(executor, self.shard, &written, self.read_back_beside(self.size().1), Some(progress)).await
+            self.read_back(executor, self.shard, &written, way, Some(progress)).await
         };
         let output = read_back.await.inspect_err(|_| self.remove_unlisted(self.shard, written.iter()))?;
         let change = |manifest: &mut Manifest, tables: &TableSet| {

@@ -17,7 +17,7 @@ use corering_lsm::gap::{coalesce_gaps, gap_runs, write_gaps};
 use corering_lsm::run_builder::{LargeValues, RunLayout};
 use corering_lsm::source::Source;
 use corering_lsm::table_set::{Run, open_table_lazily};
-use corering_runtime::{AlignedBuf, Executor, OpenMode, off_core};
+use corering_runtime::{Executor, off_core};
 
 use super::TableManager;
 use super::manifest_io::open_run;
@@ -25,8 +25,6 @@ use crate::shard::recover::sync_dir;
 
 /// Bytes of a new table read back per request. Larger requests delay durable writes.
 const READ_BACK_BYTES: u64 = 256 << 10;
-/// The same for direct reads, which nothing overlaps.
-const DIRECT_READ_BACK_BYTES: usize = 1 << 20;
 
 /// A run to be written.
 pub(super) struct RunRequest<'a> {
@@ -60,8 +58,8 @@ pub(super) struct WrittenRun {
 pub(super) enum ReadBack {
     /// Gets of these keys, served so far from memtables or cached tables, then do not wait for the disk.
     ThroughCache,
-    /// The page cache keeps what readers use.
-    Direct,
+    /// The writer does it with direct I/O, so the page cache keeps what readers use.
+    WhileWriting,
 }
 
 impl TableManager {
@@ -118,7 +116,17 @@ impl TableManager {
             progress,
             extent: request.extent,
         };
-        let layout = RunLayout { large_values: request.large_values, table_bytes_min: self.table_bytes_min() };
+        // New keys are the likeliest to be read, and keys beside large values take little memory.
+        let is_flush = sources.iter().any(|source| matches!(source, Source::Memtable(_)));
+        let key_bytes = self.tables().runs().iter().map(Run::bytes).sum();
+        let of_keys = if is_flush { ReadBack::ThroughCache } else { self.read_back_beside(key_bytes) };
+        let of_values = self.read_back_beside(self.size().1);
+        let layout = RunLayout {
+            large_values: request.large_values,
+            table_bytes_min: self.table_bytes_min(),
+            reads_back_keys: of_keys == ReadBack::WhileWriting,
+            reads_back_values: of_values == ReadBack::WhileWriting,
+        };
         let RunOutput { tables: metas, value_tables, gaps, lost_values, resume_after, dropped_tombstones } =
             write_run_as(sources, target, retention, layout).await?;
         let gaps = coalesce_gaps(gaps.into_iter().chain(lost_values).collect());
@@ -128,13 +136,9 @@ impl TableManager {
             let (fs, failed) = (Arc::clone(&self.home.fs), self.failed_sync.clone());
             off_core(&**executor, move || failed.record(sync_dir(&fs, &dir))).await?;
         }
-        // New keys are the likeliest to be read, and keys beside large values take little memory.
-        let is_flush = sources.iter().any(|source| matches!(source, Source::Memtable(_)));
-        let key_bytes = self.tables().runs().iter().map(Run::bytes).sum();
-        let way = if is_flush { ReadBack::ThroughCache } else { self.read_back_beside(key_bytes) };
         let read_back = async {
-            let values = self.read_back(executor, into, &value_tables, self.read_back_beside(self.size().1), progress);
-            Ok((values.await?, self.read_back(executor, into, &metas, way, progress).await?))
+            let values = self.read_back(executor, into, &value_tables, of_values, progress).await?;
+            Ok((values, self.read_back(executor, into, &metas, of_keys, progress).await?))
         };
         let (values, run) = read_back.await.inspect_err(|_: &Error| {
             self.remove_unlisted(into, metas.iter().chain(&value_tables).chain(&gap_metas));
@@ -151,10 +155,10 @@ impl TableManager {
     /// How to read back tables that compete with `bytes` of this shard for the page cache.
     pub(super) fn read_back_beside(&self, bytes: u64) -> ReadBack {
         let memory = self.home.options.limits.machine_memory;
-        if memory > 0 && bytes > self.share_of(memory) { ReadBack::Direct } else { ReadBack::ThroughCache }
+        if memory > 0 && bytes > self.share_of(memory) { ReadBack::WhileWriting } else { ReadBack::ThroughCache }
     }
 
-    /// Reads new tables back from the disk; they were written with direct I/O, past the page cache.
+    /// Opens new tables, and reads them back from the disk unless their writer has; they were written with direct I/O, past the page cache.
     /// This detects a lost or misdirected write while the run can still be rewritten.
     pub(super) async fn read_back(
         &self,
@@ -184,28 +188,11 @@ impl TableManager {
             let table = off_core(&**executor, open).await?;
             match way {
                 ReadBack::ThroughCache => check_through_cache(&**executor, &table, &pause).await?,
-                ReadBack::Direct => self.check_directly(&**executor, shard, &table, &pause).await?,
+                ReadBack::WhileWriting => pause(meta.bytes).await?,
             }
             tables.push(table);
         }
         Ok(Run::new(tables))
-    }
-
-    async fn check_directly(
-        &self,
-        executor: &dyn Executor,
-        shard: ShardId,
-        table: &Table,
-        pause: &impl AsyncFn(u64) -> Result<()>,
-    ) -> Result<()> {
-        let opened = self.home.fs.open(&ShardPaths::of(shard).table(table.meta().id), OpenMode::Direct);
-        let file = opened.map_err(|error| Error::io("open", table.path(), error))?;
-        let (mut checked, mut buf) = (0, AlignedBuf::zeroed(DIRECT_READ_BACK_BYTES));
-        while checked < table.block_count() {
-            (checked, buf) = table.check_blocks_directly(executor, &file, checked, buf).await?;
-            pause(DIRECT_READ_BACK_BYTES as u64).await?;
-        }
-        Ok(())
     }
 }
 
