@@ -3,12 +3,17 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use corering_base::ids::{CommitTs, Kind, ShardId};
 use corering_engine::runtime::Host;
 use corering_engine::{Compression, Durability, Engine, Error, Expiry, Keyspace, LoadOrder, Options, WriteOptions};
+use corering_format::block::{EntryRef, Op};
+use corering_lsm::file::TableIdentity;
+use corering_lsm::writer::{TableWriter, WriteBuffers};
 use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Sim, SimConfig, Trigger};
 
 const KS: Keyspace = Keyspace::DEFAULT;
@@ -121,6 +126,31 @@ async fn flush_and_compact(machine: FaultyMachine) -> Result<(), String> {
     verify(&engine, &machine.model)
 }
 
+/// The faulty write belongs to a flush, a compaction or a garbage collection, whose writer reads it back.
+async fn collect_beyond_memory(machine: FaultyMachine) -> Result<(), String> {
+    let mut options = options(2);
+    options.limits.machine_memory = 1;
+    let engine = Engine::open_on(machine.sim.host(), options).await.map_err(error_text)?;
+    put_all(&engine, &machine.model, 1).await?;
+    engine.checkpoint_async().await.map_err(error_text)?;
+    machine.arm_fault();
+    for key in (0..KEYS).filter(|key| key % 5 != 0) {
+        engine.client().delete(KS, &key.to_be_bytes(), WriteOptions::default()).await.map_err(error_text)?;
+        machine.model.borrow_mut().remove(&key);
+    }
+    match engine.compact_async().await {
+        Err(error) if is_table_corruption(&error) => {
+            engine.compact_async().await.map_err(|e| format!("the retry: {e}"))?
+        }
+        compacted => compacted.map_err(error_text)?,
+    }
+    let bytes: u64 = engine.stats().shards.iter().map(|shard| shard.table_bytes).sum();
+    if bytes > KEYS * VALUE_LEN as u64 / 3 {
+        return Err(format!("the tables have kept their garbage: {bytes} bytes"));
+    }
+    verify(&engine, &machine.model)
+}
+
 /// The faulty write belongs to a resharding open, which copies keys to another shard. That open
 /// fails and can be retried.
 async fn reshard(machine: FaultyMachine) -> Result<(), String> {
@@ -175,6 +205,35 @@ fn fault_each_write(at_least: u64, workload: fn(FaultyMachine) -> Workload) {
 #[test]
 fn a_table_with_a_lost_or_misdirected_write_is_rewritten() {
     fault_each_write(10, |machine| Box::pin(flush_and_compact(machine)));
+}
+
+#[test]
+fn a_table_that_is_read_back_past_the_page_cache_is_rewritten_too() {
+    fault_each_write(6, |machine| Box::pin(collect_beyond_memory(machine)));
+}
+
+#[test]
+fn a_long_table_is_read_back_while_it_is_written() {
+    for (lost_write, fails_before_its_end) in [(1, true), (46, false)] {
+        let sim = Sim::new(lost_write);
+        sim.set_faults(Faults::new([FaultRule::new("*.table", Fault::LostWrite, Trigger::Nth(lost_write))]));
+        let (fs, executor) = (sim.host().fs(), sim.executor("writer"));
+        let write = async move {
+            let (identity, buffers) =
+                (TableIdentity { db_id: 1, shard: ShardId(0), id: 1 }, WriteBuffers::reading_back());
+            let dir = Path::new("");
+            let mut table =
+                TableWriter::with_buffers(executor, &*fs, dir, identity, 0, Compression::None, buffers).unwrap();
+            let op = Op::Put { kind: Kind::BYTES, expiry: Expiry::NEVER, value: &vec![1; 1 << 20] };
+            for key in 0..12 {
+                let entry = EntryRef { keyspace: KS, key: &[key], ts: CommitTs(1), op };
+                table.add(&entry, true).await.map_err(|error| (error, true))?;
+            }
+            table.finish().await.map(drop).map_err(|error| (error, false))
+        };
+        let (error, is_early) = sim.block_on(sim.spawn("writer", write)).unwrap().unwrap_err();
+        assert!(is_table_corruption(&error) && is_early == fails_before_its_end, "{error}, {is_early}");
+    }
 }
 
 #[test]
