@@ -117,20 +117,31 @@ fn a_copy_of_a_running_node_exits_wherever_that_has_moved() {
 
 #[test]
 fn a_copy_that_is_not_rebuilt_yet_exits_when_the_original_returns() {
-    for (mut cluster, state) in [(Cluster::new(&[]), "cannot join the cluster yet"), (two_groups(&[]), "ready on")] {
+    for mut cluster in [Cluster::new(&[]), two_groups(&[])] {
         cluster.stop(1);
         cluster.stop(2);
         copy_in_place(&cluster.dir(2), &cluster.dir(NODES));
         cluster.nodes.push(None);
         cluster.start(NODES, &[]);
         let mut copy = cluster.nodes[NODES].take().unwrap();
-        until(state, || copy.log_text().contains(state));
         cluster.start(2, &[]);
         let (status, log) = (copy.wait(), copy.log_text());
         assert!(!status.success() && log.contains("one directory is a copy of the other"), "{status}: {log}");
         cluster.start(1, &[]);
         until("all voters count", || can_lose_a_voter(&cluster));
     }
+}
+
+#[test]
+fn a_copy_of_a_running_node_gets_no_snapshot() {
+    let mut cluster = Cluster::new(&[]);
+    // A copy whose rebuild has begun has only this file.
+    std::fs::create_dir_all(cluster.dir(NODES)).unwrap();
+    std::fs::copy(cluster.dir(2).join("node"), cluster.dir(NODES).join("node")).unwrap();
+    cluster.nodes.push(None);
+    let (status, log) = cluster.launch(NODES, &[]).map_or_else(|it| it, |mut it| (it.wait(), it.log_text()));
+    assert!(!status.success() && log.contains("join: another process is running as this node"), "{status}: {log}");
+    until("all voters count", || can_lose_a_voter(&cluster));
 }
 
 #[test]
