@@ -192,8 +192,9 @@ impl Takeovers {
         let own = node.groups.own_node().map_or_else(|| "this node".to_owned(), |own| format!("node {own}"));
         (!newer.is_empty()).then(|| {
             Refusal::Wait(format!(
-                "{own} has newer entries than the recovered replica, in the groups {newer}. Recover those there instead. To \
-                 lose the entries, stop the recovered node, and repeat `corering cluster alone` with `--discard-newer`"
+                "{own} has newer entries than the recovered replica, in the groups {newer}. To keep them, follow \
+                 \"Keeping newer entries\" in docs/groups-operations.md. To lose them, stop the recovered node, and repeat \
+                 `corering cluster alone` with `--discard-newer`"
             ))
         })
     }
