@@ -148,7 +148,7 @@ fn a_leader_that_forgets_the_group_clock_is_detected() {
 
 #[test]
 fn a_follower_that_flushes_by_the_time_before_a_set_back_is_detected() {
-    assert_detected(Canary::FlushByTimeBeforeSetBack, 8, replication::run_with_long_set_backs, &["lasting:"]);
+    assert_detected(Canary::FlushByTimeBeforeSetBack, 32, replication::run_with_long_set_backs, &["lasting:"]);
 }
 
 #[test]

@@ -608,7 +608,8 @@ fn versions_and_expiry_survive_clock_set_backs() {
 
 #[test]
 fn every_replica_keeps_the_keys_written_after_a_long_set_back() {
-    for_each_seed(0..8, run_with_long_set_backs);
+    // Only about one seed in six starts a flush within the batch of a set-back.
+    for_each_seed(0..32, run_with_long_set_backs);
 }
 
 #[test]
