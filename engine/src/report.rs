@@ -178,8 +178,9 @@ impl ShardStats {
     /// Reads the statistics of a shard.
     pub fn of(handle: &ShardHandle) -> ShardStats {
         let ShardId(shard) = handle.view.id;
-        let visible = handle.view.visible();
-        handle.with_core(|core| {
+        // The caller's own asynchronous calls must count.
+        handle.with_drained_core(|core| {
+            let visible = handle.view.visible();
             let marks = *core.log().marks();
             let tables = core.tables();
             ShardStats {

@@ -114,7 +114,7 @@ impl Client {
         self.check_open()?;
         let mut stats = CacheStats::default();
         for shard in self.shared.shards.iter().filter(|_| self.may_have_cache_limit(keyspace)) {
-            shard.with_core(|core| core.with_meter(|meter, data| meter.add_stats(data, keyspace, &mut stats)));
+            shard.with_drained_core(|core| core.with_meter(|meter, data| meter.add_stats(data, keyspace, &mut stats)));
         }
         Ok(stats)
     }

@@ -104,6 +104,16 @@ impl ShardHandle {
         result
     }
 
+    /// Like [`ShardHandle::with_core`], after the requests in the inbox, as far as the shard accepts them.
+    pub fn with_drained_core<T>(&self, f: impl FnOnce(&mut ShardCore) -> T) -> T {
+        self.with_core(|core| {
+            if !self.inbox.is_empty() {
+                self.execute_queued(core, self.inbox.capacity());
+            }
+            f(core)
+        })
+    }
+
     /// Locks the core. A panic under the lock poisons the shard, because its state is then unknown.
     fn lock(&self) -> CoreGuard<'_> {
         CoreGuard { core: self.core.lock(), shard: self }

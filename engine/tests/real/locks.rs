@@ -8,7 +8,7 @@ use corering_engine::root::SUPERBLOCK_FILE;
 use corering_engine::shard::lock_counts::LockCounts;
 use corering_engine::{
     Acquire, AskId, Durability, Engine, Error, Expiry, FencingToken, Guard, Keys, Keyspace, Kind, LockError,
-    LockHandle, LockLost, Mode, NewSession, Options, SessionKey, Wait, WriteOptions,
+    LockHandle, LockLost, Mode, NewSession, Options, SessionKey, ShardId, Wait, WriteOptions,
 };
 use tempfile::TempDir;
 
@@ -56,6 +56,20 @@ fn lock_error<T: std::fmt::Debug>(result: Result<T, Error>) -> LockError {
     match result {
         Err(Error::Lock(error)) => error,
         other => panic!("{other:?} is not a lock error"),
+    }
+}
+
+#[test]
+fn the_statistics_count_a_request_that_has_found_its_shard_busy() {
+    let db = Db::new();
+    let (client, holder, waiter) = (db.client(), db.session(DAY), db.session(DAY));
+    client.acquire(b"lock", try_exclusive(holder)).wait().unwrap();
+    let wait = Acquire { wait: Wait::AsLongAsTheSession, ..try_exclusive(waiter) };
+    let mut waits = Vec::new();
+    // The shard's thread may get to the request first, so one round would prove little.
+    for count in 1..100 {
+        waits.push(client.run_uncommitted(&[0, 1].map(ShardId), |_| client.acquire(b"lock", wait)).unwrap());
+        assert_eq!(db.engine.as_ref().unwrap().stats().sum(|shard| shard.lock_waiters), count);
     }
 }
 
