@@ -41,7 +41,15 @@ pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize
     match entry.full_name.as_str() {
         "auth" => (1..request.len()).collect(),
         "acl|setuser" => (2..request.len()).collect(),
-        "hello" => after(&[("auth", 1), ("auth", 2)]),
+        "hello" => {
+            // The word `AUTH` may be missing or misspelt, so only the version, keywords and a name are shown.
+            let (credentials, names): (Vec<_>, _) = (after(&[("auth", 1), ("auth", 2)]), after(&[("setname", 1)]));
+            let is_plain = |at: usize| match &*request.arg(at).to_ascii_lowercase() {
+                b"auth" | b"setname" => true,
+                word => names.binary_search(&at).is_ok() || at == 1 && word.len() == 1,
+            };
+            (1..request.len()).filter(|at| credentials.binary_search(at).is_ok() || !is_plain(*at)).collect()
+        }
         "migrate" => after(&[("auth", 1), ("auth2", 1), ("auth2", 2)]),
         "config|set" => after(&config::SECRET_SETTINGS.map(|name| (name, 1))),
         // Redis's tools send these in subcommands that are refused here.
@@ -98,6 +106,9 @@ mod tests {
     fn passwords_and_secrets_are_not_shown() {
         assert_eq!(hidden("AUTH user pw"), [1, 2]);
         assert_eq!(hidden("HELLO 3 auth user pw SETNAME x"), [3, 4]);
+        assert_eq!(hidden("HELLO 3 user pw"), [2, 3]);
+        assert_eq!(hidden("HELLO user pw"), [1, 2]);
+        assert_eq!(hidden("HELLO 3 SETNAME x AUHT user pw"), [4, 5, 6]);
         assert_eq!(hidden("ACL SETUSER ada >pw on"), [2, 3, 4]);
         assert_eq!(hidden("CONFIG SET timeout 1 MASTERAUTH pw requirepass pw"), [5, 7]);
         assert_eq!(hidden("CONFIG SET primaryauth pw"), [3]);
