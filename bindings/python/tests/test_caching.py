@@ -11,6 +11,7 @@ import functools
 import inspect
 import itertools
 import json
+import string
 import subprocess
 import sys
 import threading
@@ -184,6 +185,8 @@ def test_memoize_keys_depend_only_on_types_and_values(db: corering.Database) -> 
     assert db.cache(1).memoize()(plain)(1) == 2
     with pytest.warns(RuntimeWarning, match="all objects of its type; pass name="):
         db.cache(1).memoize()({}.get)
+    with pytest.warns(RuntimeWarning, match="all objects of its type; pass name="):
+        db.cache(1).memoize()(functools.lru_cache(string.Template("$a").safe_substitute))
 
 
 def successor(n: int) -> int:

@@ -133,10 +133,12 @@ def _has_unique_name(function: Callable[..., object]) -> bool:
     return name != "<lambda>" and not inspect.ismethod(function) and set(captured) <= {name, "__class__"}
 
 
-def _is_builtin_method(function: Callable[..., object]) -> bool:
-    """Such a method shares its name with that of every object of its type."""
-    owner = getattr(function, "__self__", None)
-    return inspect.isbuiltin(function) and owner is not None and not inspect.ismodule(owner) and not inspect.isclass(owner)
+def _is_method_of_object(function: Callable[..., object]) -> bool:
+    """A built-in or wrapped method shares its name with that of every object of its type."""
+    inner = inspect.unwrap(function, stop=inspect.ismethod)
+    owner = getattr(inner, "__self__", None)
+    is_builtin = inspect.isbuiltin(inner) and owner is not None and not inspect.ismodule(owner) and not inspect.isclass(owner)
+    return is_builtin or inspect.ismethod(inner)
 
 
 def _is_variant(function: Callable[..., object]) -> bool:
@@ -230,7 +232,7 @@ class Memoizer:
     def __call__(self, function: Callable[P, T]) -> Memoized[P, T]:
         if self.name is None and not _has_unique_name(function):
             raise TypeError(f"{function!r} has no unique name; pass name= to memoize")
-        if self.name is None and _is_builtin_method(function):
+        if self.name is None and _is_method_of_object(function):
             warn(f"{function!r} shares its cached results with that method of all objects of its type; pass name= to memoize")
         name = f"{_origin(function)}.{function.__qualname__}" if self.name is None else self.name
         is_rival = self.name is None and self._replaces_another(name, function)
