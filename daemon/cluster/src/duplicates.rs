@@ -2,8 +2,9 @@
 //!
 //! Guards: a peer accepts a new process only if no other answers at the node's present address. It would
 //! otherwise send frames to one process, and requests to the other. A process that is refused stops.
-//! A copy that is not rebuilt yet gives way to the original, whose vote a quorum may need. Otherwise, if the
-//! peers have accepted different ones, the older stays. One whose replica a copy has replaced is rebuilt.
+//! A copy that is not rebuilt yet, or an original that it has replaced, gives way: a quorum may need the other's
+//! vote. Otherwise, if the peers have accepted different ones, the older stays.
+//! One whose replica a copy has replaced is rebuilt.
 //! Does not: notice processes of older releases, which do not name themselves when they send frames.
 
 use std::io::{self, ErrorKind};
@@ -30,15 +31,21 @@ const REPLACED_AFTER: Duration = Duration::from_secs(3);
 
 /// A node's reply: which process it is.
 pub(super) fn answer(peers: &PeerDirectory) -> Value {
-    json!({ "run": peers.run, "started": peers.started_s, "is_quarantined": peers.is_quarantined() })
+    let (is_quarantined, replica) = (peers.is_quarantined(), peers.root_replica());
+    json!({ "run": peers.run, "started": peers.started_s, "is_quarantined": is_quarantined, "replica": replica })
 }
 
 /// Why the trusted sender of this request must not act as the node with its key.
 pub(super) fn objection(peers: &PeerDirectory, key: &Fingerprint, request: &Value) -> Option<Refusal> {
     let run = request["run"].as_u64().filter(|run| peers.peer(key).accepted_run != Some(*run))?;
     let number = peers.node_id_by_key(key)?;
-    let address = peers.find(number)?.cluster_address;
-    let gives_way = |other: &Value| other["is_quarantined"] == true && request["is_quarantined"] == false;
+    let (address, members) = (peers.find(number)?.cluster_address, peers.members());
+    // Older releases report neither.
+    let may_vote = |process: &Value| {
+        let (is_quarantined, replica) = (process["is_quarantined"].as_bool()?, process["replica"].as_u64()?);
+        Some(!is_quarantined && members.iter().any(|member| member.id.0 == replica))
+    };
+    let gives_way = |other: &Value| may_vote(other) == Some(false) && may_vote(request) == Some(true);
     let Some(other) = ask(peers, &address, key).ok().filter(|other| other["run"] != run && !gives_way(other)) else {
         peers.update_peer(key, |peer| peer.accepted_run = Some(run));
         return None;

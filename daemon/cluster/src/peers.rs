@@ -177,13 +177,18 @@ impl PeerDirectory {
         })
     }
 
-    fn members(&self) -> Vec<Member> {
+    pub(super) fn members(&self) -> Vec<Member> {
         self.group.get().map(|group| group.status().members).unwrap_or_default()
     }
 
     /// Whether this process's replica of the root group waits to be rebuilt.
     pub(super) fn is_quarantined(&self) -> bool {
         self.group.get().is_some_and(|group| group.quarantine_cause().is_some())
+    }
+
+    /// The id of this process's replica of the root group.
+    pub(super) fn root_replica(&self) -> Option<u64> {
+        self.group.get().map(|group| group.status().id.0)
     }
 
     /// Also has the members that are being removed, because a quorum may still need them.
@@ -280,6 +285,7 @@ impl PeerDirectory {
             "about": self.own_info().or_else(|| Some(self.find_listed(key)?.1)).map(|info| info.to_json()),
             "run": self.run,
             "is_quarantined": self.is_quarantined(),
+            "replica": self.root_replica(),
             "protection": access.protection().to_json(),
             "users": access.digest(&self.first_secret),
             "tls_settings": Value::from_iter(access.tls_settings()),

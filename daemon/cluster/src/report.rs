@@ -105,10 +105,25 @@ fn of_root_group(node: &Node, status: &mut RaftStatus, transfers: Vec<TransferRe
             "this node does not vote and will be rebuilt from a snapshot once the others have a leader: {cause}"
         ));
     }
+    if status.leader.is_none() {
+        report.warnings.extend(status.members.iter().filter_map(|member| describe_move(node, member)));
+    }
     if is_leader && node.root_group.feature_level() < FeatureLevel::RAFT_RS {
         report.warnings.push(UPGRADE_IN_PROGRESS.to_owned());
     }
     report
+}
+
+/// Only a leader can change a member's address.
+fn describe_move(node: &Node, member: &Member) -> Option<String> {
+    let listed = NodeInfo::from_member(member)?;
+    let current = node.peers.with_current_address(listed.clone()).client_address;
+    (current != listed.client_address).then(|| {
+        let number = member.node;
+        format!(
+            "node {number} last ran at {current}, not at its listed address; an old copy of its directory cannot vote"
+        )
+    })
 }
 
 fn describe_nodes(status: &RaftStatus, health: &RootHealth) -> Vec<NodeReport> {

@@ -133,6 +133,31 @@ fn a_copy_that_is_not_rebuilt_yet_exits_when_the_original_returns() {
 }
 
 #[test]
+fn a_replaced_original_exits_when_the_moved_node_returns() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.stop(2);
+    copy_in_place(&cluster.dir(2), &cluster.dir(NODES));
+    cluster.nodes.push(None);
+    cluster.start(NODES, &[]);
+    until("the copy is rebuilt", || cluster.nodes[NODES].as_ref().unwrap().log_text().contains("joined the cluster"));
+    until("the copy votes", || can_lose_a_voter(&cluster));
+    // Node 0 then has the entry that removes the original.
+    cluster.stop(1);
+    crate::cluster_operations::await_write(&cluster, 0);
+    // Without a leader, nothing rebuilds the original.
+    cluster.stop(NODES);
+    cluster.stop(0);
+    [0, 2].into_iter().for_each(|node| cluster.start(node, &[]));
+    let mut original = cluster.nodes[2].take().unwrap();
+    let address = format!("127.0.0.1:{}", cluster.port(2));
+    until("node 0 has met it", || status(&cluster).contains(&address));
+    cluster.start(NODES, &[]);
+    let (status, log) = (original.wait(), original.log_text());
+    assert!(!status.success() && log.contains("one directory is a copy of the other"), "{status}: {log}");
+    crate::cluster_operations::await_write(&cluster, 0);
+}
+
+#[test]
 fn a_copy_of_a_running_node_gets_no_snapshot() {
     let mut cluster = Cluster::new(&[]);
     // A copy whose rebuild has begun has only this file.
