@@ -193,7 +193,10 @@ fn assess(
     if voters.is_empty() {
         let holders = view.nodes.keys().filter(|node| is_up(**node) && view.replica(**node, id).is_some());
         let holders = Vec::from_iter(holders.map(|node| format!("node {node}"))).join(", ");
-        problems.push(format!("its running replicas are on {}", if holders.is_empty() { "no node" } else { &holders }));
+        problems.push(match holders.is_empty() {
+            true => "no running node has a replica of it".to_owned(),
+            false => format!("its running replicas are on {holders}"),
+        });
     } else if voters.len() < replicas {
         problems.push(format!("it has {} of {replicas} voters", voters.len()));
     }

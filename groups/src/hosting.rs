@@ -71,6 +71,19 @@ fn remove_tree(fs: &dyn Fs, path: &Path) -> io::Result<()> {
     }
 }
 
+/// Deletes the closed replica of a data group. `fs` is the node's directory.
+pub fn delete_replica(fs: &dyn Fs, group: GroupId) -> Result<()> {
+    let dir = group.dir();
+    let delete = || {
+        if fs.exists(&dir)? {
+            remove_tree(fs, &dir.join(MEMBER_FILE))?;
+            fs.sync_dir(&dir)?;
+        }
+        remove_tree(fs, &dir)
+    };
+    delete().map_err(|error| Error::io("remove", fs.root().join(&dir), error))
+}
+
 impl Groups {
     pub(crate) fn create_directory(&self, group: GroupId) -> Result<Arc<dyn Host>> {
         let fs = self.root.host.fs();
@@ -81,18 +94,6 @@ impl Groups {
                 .map_err(|error| Error::io("create", fs.root().join(dir), error))?;
         }
         self.env.host(group)
-    }
-
-    fn delete_directory(&self, group: GroupId) -> Result<()> {
-        let (fs, dir) = (self.root.host.fs(), group.dir());
-        let delete = || {
-            if fs.exists(&dir)? {
-                remove_tree(&*fs, &dir.join(MEMBER_FILE))?;
-                fs.sync_dir(&dir)?;
-            }
-            remove_tree(&*fs, &dir)
-        };
-        delete().map_err(|error| Error::io("remove", fs.root().join(&dir), error))
     }
 
     fn update_hosted(&self, group: GroupId, update: impl FnOnce(&mut Hosted)) {
@@ -190,7 +191,7 @@ impl Groups {
             if !self.may_discard(group, &**executor).await {
                 return Ok(());
             }
-            self.delete_directory(group)?;
+            delete_replica(&*self.root.host.fs(), group)?;
         }
         let mut has_replica = is_whole || self.fetch(group, None, executor).await?;
         while has_replica {
@@ -205,7 +206,7 @@ impl Groups {
                 (Ended::Stopped, _) => false,
             };
         }
-        if self.is_stopping.load(Ordering::Relaxed) { Ok(()) } else { self.delete_directory(group) }
+        if self.is_stopping.load(Ordering::Relaxed) { Ok(()) } else { delete_replica(&*self.root.host.fs(), group) }
     }
 
     /// Waits until another node leads the group of an incomplete directory. Returns false if the node is stopping.

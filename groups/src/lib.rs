@@ -49,6 +49,7 @@ pub use calls::{CallError, CallResult};
 pub use coordinator::interactive::OutsideDecision;
 pub use coordinator::{DecisionRecord, Transaction, TxnId};
 pub use health::{GroupHealth, superseded_voters};
+pub use hosting::delete_replica;
 pub use key_claims::{Claim, Footprint};
 pub use key_waits::KeyWaits;
 pub use leader::Leader;

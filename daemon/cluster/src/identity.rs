@@ -12,6 +12,7 @@ use aws_lc_rs::signature::Ed25519KeyPair;
 use corering_engine::layout::NODE_FILE;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
+use corering_groups::GroupId;
 use serde_json::{Value, json};
 
 use super::catalog::Snapshot;
@@ -36,6 +37,8 @@ pub struct NodeIdentity {
     pub peers: Vec<NodeInfo>,
     /// The local replica is unusable and must be rebuilt.
     pub needs_rebuild: bool,
+    /// That is because of `corering cluster discard`.
+    pub(crate) is_root_discarded: bool,
     pub removals: Removals,
     /// This node was notified of its removal from the cluster.
     pub is_removed: bool,
@@ -88,6 +91,7 @@ impl NodeIdentity {
                     secret: random_bytes(),
                     peers: Vec::new(),
                     needs_rebuild: false,
+                    is_root_discarded: false,
                     removals: Removals::default(),
                     is_removed: false,
                     catalog: Arc::default(),
@@ -109,6 +113,17 @@ impl NodeIdentity {
         Ok((DirectoryLock::acquire(dir)?, NodeIdentity::load_or_create(dir)?))
     }
 
+    /// Forgets what a discarded root replica has decided, which would otherwise spread to the other nodes. Its users
+    /// still apply until the leader's arrive, which any version of the catalog now does.
+    pub(super) fn forget_discarded_root(&mut self) {
+        if std::mem::take(&mut self.is_root_discarded) {
+            let version = self.catalog.version.min(1);
+            self.catalog = Arc::new(Snapshot { version, rights_version: version, ..Snapshot::clone(&self.catalog) });
+            self.removals = Removals::default();
+            self.kept_entries.retain_before(|group| if group == GroupId::ROOT.0 { 0 } else { u64::MAX });
+        }
+    }
+
     /// The TLS configuration for connections between nodes.
     pub fn tls(&self) -> Result<NodeTls, Failure> {
         NodeTls::new(&self.key).map_err(|error| Failure::new(exit::DAMAGED, format!("invalid node key: {error}")))
@@ -125,6 +140,7 @@ impl NodeIdentity {
             secret: field("secret")?.try_into().ok()?,
             peers,
             needs_rebuild,
+            is_root_discarded: value["is_root_discarded"] == true,
             removals,
             is_removed,
             share: if value["share"].is_null() { None } else { Some(Share::from_json(&value["share"])?) },
@@ -148,6 +164,7 @@ impl NodeIdentity {
             "secret": hex(&self.secret),
             "peers": peers,
             "is_left_behind": self.needs_rebuild,
+            "is_root_discarded": self.is_root_discarded,
             "removals": self.removals.to_json(),
             "is_removed": self.is_removed,
             "share": self.share.as_ref().map(Share::to_json),

@@ -29,6 +29,7 @@ use serde_json::{Value, json};
 use super::access::Protection;
 use super::chunks::FramedChunks;
 use super::directory_lock::DirectoryLock;
+use super::groups::recovery::stored_replicas;
 use super::groups::share::{self, Share};
 use super::identity::{NodeIdentity, Secret, random_bytes, unhex};
 use super::invitation::{Invitation, invite, is_address, ticket};
@@ -438,7 +439,7 @@ fn request_join(
         "want": "join", "ticket": target.ticket, "proofs": proofs, "about": info.to_json(), "protection": protection.to_json(),
         "feature_level": FeatureLevel::CURRENT.0,
         "encrypted": dir.is_encrypted(),
-        "has_first_group": dir.join(corering_groups::GroupId(0).dir()).join(MEMBER_FILE).exists(),
+        "has_data_replica": stored_replicas(dir).is_ok_and(|replicas| !replicas.is_empty()),
     });
     let reply = protocol::call(&mut stream, &request)?;
     set_timeouts(stream.get_ref(), None)?;
@@ -473,6 +474,7 @@ fn apply_join_reply(
     let node = NodeId(reply.get("node")?.as_u64()?.try_into().ok()?);
     identity.secret = unhex(reply.get("secret")?.as_str()?)?.try_into().ok()?;
     identity.peers = reply.get("peers")?.as_array()?.iter().map(NodeInfo::from_json).collect::<Option<_>>()?;
+    identity.forget_discarded_root();
     identity.removals.merge(Removals::from_json(&reply["removals"]));
     identity.peers.retain(|peer| peer.key != tls.fingerprint);
     let id = new_replica_id();

@@ -232,8 +232,8 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
     if level < FeatureLevel::RAFT_RS {
         return Err(json!({ "wait": UPGRADE_IN_PROGRESS }));
     }
-    // A node with a replica of group 0 has applied the split, and cannot report until it has joined.
-    if request["has_first_group"] != true && !node.groups.may_change_members(client.slots()) {
+    // A node with data has no use for the split in its root replica, and its groups may need it for a quorum.
+    if request["has_data_replica"] != true && !node.groups.may_change_members(client.slots()) {
         return Err(json!({ "wait": "the first data group has not reported yet" }));
     }
     if let Some(objection) = duplicates::objection_to_join(&node.peers, &info) {

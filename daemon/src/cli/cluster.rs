@@ -128,13 +128,12 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             Ok(())
         }
         Some((name @ ("grow" | "split" | "balance" | "backup"), matches)) => super::cluster_groups::run(name, matches),
+        Some(("discard", matches)) => super::cluster_groups::discard(&node_dir(matches)?, &group_names(matches)),
         Some(("alone", matches)) => {
-            let dir = matches.get_one::<PathBuf>("dir").cloned().unwrap_or_default();
-            let dir = NodeDir::new(dir, super::encryption::key(matches)?);
+            let (dir, names) = (node_dir(matches)?, group_names(matches));
             let options =
                 Options { skip_damaged_blocks: matches.get_flag("skip-damaged-blocks"), ..Options::default() };
-            if let Some(names) = matches.get_many::<String>("group") {
-                let names = Vec::from_iter(names.map(String::as_str));
+            if !names.is_empty() {
                 return super::cluster_groups::recover(&dir, &names, &options, matches.get_flag("discard-newer"));
             }
             let last = crate::cli::last_entry::LastEntry::read(&dir);
@@ -162,6 +161,15 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             }
         }
     }
+}
+
+fn node_dir(matches: &ArgMatches) -> Result<NodeDir, Failure> {
+    let dir = matches.get_one::<PathBuf>("dir").cloned().unwrap_or_default();
+    Ok(NodeDir::new(dir, super::encryption::key(matches)?))
+}
+
+fn group_names(matches: &ArgMatches) -> Vec<&str> {
+    matches.get_many::<String>("group").into_iter().flatten().map(String::as_str).collect()
 }
 
 fn node_name(matches: &ArgMatches) -> &str {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use corering_cluster::groups::recovery;
+use corering_cluster::groups::{discard, recovery};
 use corering_cluster::node_dir::NodeDir;
 use corering_engine::Options;
 use corering_exec::exit::{self, Failure};
@@ -27,7 +27,7 @@ pub fn group_flag() -> Arg {
     Arg::new("group").long("group").value_name("GROUP").action(ArgAction::Append).value_delimiter(',').help(help)
 }
 
-pub fn commands() -> [Command; 4] {
+pub fn commands() -> [Command; 5] {
     [
         Command::new("grow")
             .about("Partition the data into groups that are spread over the nodes; this cannot be undone")
@@ -47,6 +47,13 @@ pub fn commands() -> [Command; 4] {
             ))
             .arg(switch("per-node", "DIR is not shared: leave a part of the backup on each node"))
             .arg(switch("replace", "Replace the backup in DIR even if it is of another database")),
+        Command::new("discard")
+            .about(
+                "Give up a stopped node's replicas of groups that have another leader; they are rebuilt when it starts",
+            )
+            .arg(super::encryption::key_flag())
+            .arg(group_flag().required(true).help("The groups: numbers, or `root`"))
+            .arg(required_path_arg("dir", "DIR", "The node's directory")),
     ]
 }
 
@@ -88,6 +95,13 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
     exit::print(format_args!(
         "This node is now the only voter of the groups {groups}. Writes that it had not received are lost.\n{missing}\
          Start it, run `corering cluster remove` for each lost node, and never start those again.\n"
+    ))
+}
+
+pub fn discard(dir: &NodeDir, names: &[&str]) -> Result<(), Failure> {
+    let groups = Vec::from_iter(discard::discard(dir, names)?.iter().map(ToString::to_string)).join(", ");
+    exit::print(format_args!(
+        "This node has given up its replicas of the groups {groups}, with the changes that only they had. Start it.\n"
     ))
 }
 

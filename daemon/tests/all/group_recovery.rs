@@ -60,8 +60,8 @@ fn a_voter_that_meets_the_recovered_node_first_waits_for_the_rest_of_its_quorum(
             until("it has the write", || text(&Client::connect(cluster.port(node)).cmd("MGET a b")) == "new new");
         }
         if groups == "8192" {
-            assert!(log.contains("(here groups/08192)"), "{log}");
-            std::fs::remove_dir_all(cluster.dir(2).join("groups/08192")).unwrap();
+            assert!(log.contains(&format!("cluster discard {} --group 8192", cluster.dir(2).display())), "{log}");
+            tool(0, &["cluster", "discard", "--group", "8192"], &[&cluster.dir(2)]);
             cluster.start(2, &[]);
             await_status(&cluster, "1 of 3 voters can fail");
         } else {

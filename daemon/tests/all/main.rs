@@ -42,6 +42,7 @@ mod encryption;
 mod eviction;
 mod field_expiry;
 mod geo;
+mod group_discard;
 mod group_failures;
 mod group_operations;
 mod group_recovery;

@@ -1,4 +1,4 @@
-//! The last log entry that each recovery of a group has kept. No I/O.
+//! The last log entry that each recovery of a group has kept, and the node on which the last one ran. No I/O.
 //!
 //! Guards: a replica with a newer entry than that may have acknowledged writes that the recovered one lacks.
 
@@ -19,6 +19,8 @@ pub(crate) struct KeptEntries {
     last: BTreeMap<(u16, u64), LogId>,
     /// By group: the number of the one recovery that may overwrite newer entries.
     discarding: BTreeMap<u16, u64>,
+    /// By group: the number of its last recovery, and of the node on which that ran.
+    origins: BTreeMap<u16, (u64, u16)>,
 }
 
 impl KeptEntries {
@@ -31,6 +33,24 @@ impl KeptEntries {
     pub fn set_discarding(&mut self, group: u16, term: Term, discards: bool) {
         self.discarding.remove(&group);
         self.discarding.extend(discards.then_some((group, recoveries(term) + 1)));
+    }
+
+    /// For the recovery of this node's replica in `term`.
+    pub fn set_origin(&mut self, group: u16, term: Term, node: u16) {
+        self.origins.insert(group, (recoveries(term) + 1, node));
+    }
+
+    /// The node on which the group's recovery with this number ran.
+    pub fn origin(&self, group: u16, recovery: u64) -> Option<u16> {
+        self.origins.get(&group).filter(|(number, _)| *number == recovery).map(|(_, node)| *node)
+    }
+
+    pub fn adopt_origins(&mut self, other: &KeptEntries) {
+        for (group, origin) in &other.origins {
+            if self.origins.get(group).is_none_or(|own| own.0 <= origin.0) {
+                self.origins.insert(*group, *origin);
+            }
+        }
     }
 
     /// Ends the permissions of these groups to overwrite newer entries.
@@ -53,17 +73,21 @@ impl KeptEntries {
     pub fn retain_before(&mut self, count: impl Fn(u16) -> u64) {
         self.last.retain(|(group, before), _| *before < count(*group));
         self.discarding.retain(|group, recovery| *recovery <= count(*group));
+        self.origins.retain(|group, (recovery, _)| *recovery <= count(*group));
     }
 
     pub fn to_json(&self, count_max: usize) -> Value {
         let last = self.last.iter().take(count_max).map(|((group, _), last)| (group, last.term.0, last.index.0));
-        json!({ "last": Vec::from_iter(last), "discarding": Vec::from_iter(&self.discarding) })
+        let (discarding, origins) = (Vec::from_iter(&self.discarding), Vec::from_iter(&self.origins));
+        json!({ "last": Vec::from_iter(last), "discarding": discarding, "origins": origins })
     }
 
     /// Older releases store and send none.
     pub fn from_json(value: &Value) -> KeptEntries {
         let discarding: Vec<(u16, u64)> = serde_json::from_value(value["discarding"].clone()).unwrap_or_default();
-        let mut kept = KeptEntries { last: BTreeMap::new(), discarding: discarding.into_iter().collect() };
+        let origins: Vec<(u16, (u64, u16))> = serde_json::from_value(value["origins"].clone()).unwrap_or_default();
+        let (discarding, origins) = (BTreeMap::from_iter(discarding), BTreeMap::from_iter(origins));
+        let mut kept = KeptEntries { last: BTreeMap::new(), discarding, origins };
         for (group, term, index) in serde_json::from_value::<Vec<_>>(value["last"].clone()).unwrap_or_default() {
             kept.keep(group, LogId { term: Term(term), index: LogIndex(index) });
         }

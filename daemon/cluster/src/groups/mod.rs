@@ -3,6 +3,7 @@
 //! Leaves to the daemon's main thread: serving the root group. To a [`GroupService`]: the others.
 
 pub mod commands;
+pub mod discard;
 pub(crate) mod kept_entries;
 mod leader_history;
 pub mod recovery;

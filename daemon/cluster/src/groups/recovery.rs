@@ -1,6 +1,6 @@
 //! The replicas in a stopped node's directory, and `corering cluster alone --group`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corering_engine::layout::{GROUPS_DIR, NODE_FILE};
@@ -14,7 +14,8 @@ use corering_exec::exit::{self, Failure};
 use corering_groups::GroupId;
 
 use super::kept_entries::KeptEntries;
-use super::survey::Survey;
+use super::survey::{Survey, stored_members};
+use crate::directory_lock::DirectoryLock;
 use crate::identity::NodeIdentity;
 use crate::join::run_on_thread;
 use crate::node_dir::NodeDir;
@@ -28,34 +29,52 @@ pub(super) fn host_of(root: &Arc<dyn Host>, group: GroupId) -> Result<Arc<dyn Ho
     Ok(root.fs().cipher().map(|cipher| cipher.attach_to_host(&host)).unwrap_or(host))
 }
 
+/// The data groups that have a directory, even a damaged one.
+pub(super) fn group_directories(dir: &NodeDir) -> Result<BTreeSet<GroupId>, Error> {
+    let (root, path) = (dir.host()?, dir.join(GROUPS_DIR));
+    let names = path.exists().then(|| root.fs().list(GROUPS_DIR.as_ref())).transpose();
+    let names = names.map_err(|error| Error::io("list", path, error))?.unwrap_or_default();
+    Ok(names.iter().filter_map(|name| GroupId::from_dir_name(name)).collect())
+}
+
 /// The whole replicas of data groups, in the order of their slots.
 pub fn stored_replicas(dir: &NodeDir) -> Result<BTreeMap<GroupId, Arc<dyn Host>>, Error> {
-    let (root, path, mut replicas) = (dir.host()?, dir.join(GROUPS_DIR), BTreeMap::new());
-    let names = path.exists().then(|| root.fs().list(GROUPS_DIR.as_ref())).transpose();
-    for name in names.map_err(|error| Error::io("list", path, error))?.unwrap_or_default() {
-        let Some(group) = GroupId::from_dir_name(&name) else { continue };
+    let (root, mut replicas) = (dir.host()?, BTreeMap::new());
+    for group in group_directories(dir)? {
         let host = host_of(&root, group)?;
         replicas.extend(has_replica(&host)?.then_some((group, host)));
     }
     Ok(replicas)
 }
 
-/// Makes this node the only voter of the named groups. `all` names each of which it has a replica.
-/// With `discard_newer`, it may overwrite replicas that have newer entries.
-pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: bool) -> Result<Vec<GroupId>, Failure> {
+/// Fails unless the directory is that of a stopped node with several groups.
+pub(super) fn lock_grown_node(dir: &NodeDir) -> Result<(DirectoryLock, NodeIdentity), Failure> {
     let lock = dir.exclude_node()?;
     if !crate::join::is_node(dir)? || !dir.join(NODE_FILE).exists() || !is_split(&dir.host()?.fs())? {
         return Err(Failure::usage(format!("{} does not belong to a cluster with several groups", dir.display())));
     }
     crate::join::check_directory(dir)?;
     drop(lock);
-    let (mut lock, mut identity) = NodeIdentity::lock_and_load(dir)?;
-    let stored = || stored_replicas(dir).map(|all| Vec::from_iter(all.into_keys().chain([GroupId::ROOT])));
-    let known = Vec::from_iter(stored()?.iter().map(GroupId::to_string));
-    if let Some(name) = names.iter().find(|name| **name != "all" && !known.iter().any(|known| known == *name)) {
+    NodeIdentity::lock_and_load(dir)
+}
+
+/// Those of `stored` that are named. Any other name is an error.
+pub(super) fn named_groups(dir: &NodeDir, names: &[&str], stored: &[GroupId]) -> Result<Vec<GroupId>, Failure> {
+    let known = Vec::from_iter(stored.iter().map(GroupId::to_string));
+    if let Some(name) = names.iter().find(|name| !known.iter().any(|known| known == *name)) {
         let (dir, known) = (dir.display(), known.join(", "));
         return Err(Failure::usage(format!("{dir} has no replica of group {name}, only of: {known}")));
     }
+    Ok(stored.iter().copied().filter(|group| names.contains(&&*group.to_string())).collect())
+}
+
+/// Makes this node the only voter of the named groups. `all` names each of which it has a replica.
+/// With `discard_newer`, it may overwrite replicas that have newer entries.
+pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: bool) -> Result<Vec<GroupId>, Failure> {
+    let (mut lock, mut identity) = lock_grown_node(dir)?;
+    let stored = || stored_replicas(dir).map(|all| Vec::from_iter(all.into_keys().chain([GroupId::ROOT])));
+    let known = stored()?;
+    named_groups(dir, &Vec::from_iter(names.iter().copied().filter(|name| *name != "all")), &known)?;
     let is_named = |group: &GroupId| names.iter().any(|name| *name == "all" || *name == group.to_string());
     let (survey, mut done) = (Survey::take(dir)?, Vec::new());
     let check = |group| survey.check(group, &*host_of(&dir.host()?, group)?, discard_newer);
@@ -89,7 +108,7 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
         done.push(group);
     }
     // Another node may have a newer replica of such a group, so only the operator can name it.
-    for group in stored()?.iter().filter(|group| !done.contains(group) && !known.contains(&group.to_string())) {
+    for group in stored()?.iter().filter(|group| !done.contains(group) && !known.contains(group)) {
         exit::warn(&format!(
             "a split in the log has added a replica of group {group}. If that group has no quorum either, compare its replicas \
              with `corering stat`, and run this command with `--group {group}` on the newest"
@@ -97,13 +116,18 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
     }
     // The node would otherwise go on waiting for a snapshot of the group that it now leads.
     identity.needs_rebuild &= !done.contains(&GroupId::ROOT);
+    identity.is_root_discarded &= identity.needs_rebuild;
     identity.save(&mut lock)?;
     Ok(done)
 }
 
 fn note_kept(kept: &mut KeptEntries, group: GroupId, host: &dyn Host, discard_newer: bool) -> Result<(), Error> {
     let fs = host.fs();
-    kept.set_discarding(group.0, RaftStore::peek_record(&fs)?.hard_state.term, discard_newer);
+    let record = RaftStore::peek_record(&fs)?;
+    kept.set_discarding(group.0, record.hard_state.term, discard_newer);
+    if let Some(own) = stored_members(host)?.iter().find(|member| member.id == record.id) {
+        kept.set_origin(group.0, record.hard_state.term, own.node.0);
+    }
     if !is_half_done(host, &fs.root())? {
         // Any other replica is better than one with an unreadable log.
         let last = RaftStore::peek_intact_log(&fs).map(|log| log.last()).unwrap_or_default();

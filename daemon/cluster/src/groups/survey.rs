@@ -1,6 +1,6 @@
-//! Asks the running nodes about their replicas, before a stopped node becomes a group's only voter.
+//! Asks the running nodes about their replicas, before a stopped node becomes a group's only voter or discards its replica.
 //!
-//! Guards: that step overwrites the group's other replicas. It is refused if a node that answers knows
+//! Guards: the first step overwrites the group's other replicas. It is refused if a node that answers knows
 //! a leader or has a newer log, if those that answer are a quorum, or if a node accepts connections but
 //! does not answer.
 //! Does not: protect the replicas of nodes that are stopped or unreachable; see `takeover.rs`.
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use corering_engine::Error;
 use corering_engine::raft::store::RaftStore;
-use corering_engine::raft::{LogId, LogIndex, Member, RaftGroup as _, Term};
+use corering_engine::raft::{LogId, LogIndex, Member, RaftGroup as _, ReplicaId, Term};
 use corering_engine::replication::last_entry;
 use corering_engine::runtime::Host;
 use corering_engine::runtime::net::connect;
@@ -39,7 +39,7 @@ pub(crate) fn answer(node: &Node) -> Value {
         json!({
             "id": replica.raft.quarantine_cause().is_none().then_some(status.id.0),
             "voters": voters,
-            "has_leader": status.leader.is_some(),
+            "leader": status.leader.map(|leader| leader.0),
             "last": replica.last_logged().ok().flatten().map(|last| [last.term.0, last.index.0]),
         })
     };
@@ -97,6 +97,12 @@ impl Survey {
         Ok(others.filter(|node| self.0.iter().all(|(asked, _)| asked != node)).collect())
     }
 
+    /// Whether a running node knows a leader of the group that is not the replica `own`.
+    pub fn knows_other_leader(&self, group: GroupId, own: Option<ReplicaId>) -> bool {
+        let replies = self.0.iter().filter_map(|(_, reply)| reply.as_ref().ok());
+        replies.filter_map(|reply| reply[group.to_string()]["leader"].as_u64()).any(|id| Some(ReplicaId(id)) != own)
+    }
+
     /// Fails unless this replica may overwrite those that are running.
     pub fn check(&self, group: GroupId, replica: &dyn Host, discard_newer: bool) -> Result<(), Failure> {
         let members = Vec::from_iter(stored_members(replica)?.iter().map(|member| member.node));
@@ -116,7 +122,7 @@ impl Survey {
             let voters = replica["voters"].as_array()?;
             let last = replica["last"][0].as_u64().zip(replica["last"][1].as_u64());
             let last = last.map(|(term, index)| LogId { term: Term(term), index: LogIndex(index) });
-            if replica["has_leader"] == true {
+            if replica["leader"].is_u64() {
                 Some(format!("it has a leader, which node {node} knows"))
             } else if 2 * voters.iter().filter(runs).count() > voters.len() {
                 Some("a quorum of its voters is running".to_owned())
@@ -140,7 +146,7 @@ mod tests {
     #[test]
     fn only_the_newest_replica_of_a_group_without_a_quorum_may_overwrite_the_others() {
         let replica = |id: Option<u64>, has_leader: bool, last: [u64; 2]| {
-            Ok(json!({ "0": { "id": id, "voters": [10, 11, 12], "has_leader": has_leader, "last": last } }))
+            Ok(json!({ "0": { "id": id, "voters": [10, 11, 12], "leader": has_leader.then_some(11), "last": last } }))
         };
         let (own, members) = (LogId { term: Term(2), index: LogIndex(5) }, [0, 1, 2].map(NodeId));
         for (replies, objection) in [

@@ -4,7 +4,7 @@
 //! spreads users and removals. A peer puts both off while it has newer entries than a recovery has kept,
 //! and otherwise does as `leader_history.rs` decides. If a refused group still has only one voter, the
 //! node stops. Of two nodes that were made the only voter of one group, the one that has started later
-//! stops. Both sides keep their data.
+//! stops, and the followers of one put off the other. Both sides keep their data.
 //! Does not: compare logs after a recovery by an older release, which records no kept entry.
 
 use std::cell::LazyCell;
@@ -161,12 +161,8 @@ impl Takeovers {
             }
         }
         let Some(((group, leader), others)) = working.split_first() else { return waiting.map(Refusal::Wait) };
-        let mut objection = format!("group {group} {HAS_LEADER}: node {leader} has led it since the recovery");
-        if !others.is_empty() {
-            let others = Vec::from_iter(others.iter().map(|(group, _)| group.to_string()));
-            objection += &format!(" (these groups work too: {})", others.join(", "));
-        }
-        Some(Refusal::Refused(objection))
+        let objection = format!("group {group} {HAS_LEADER}: node {leader} has led it since the recovery");
+        Some(refusal(objection, others.iter().map(|(group, _)| *group)))
     }
 
     /// Objects if a recovery has left out entries that this node has. The log decides, because a frame of
@@ -202,10 +198,27 @@ impl Takeovers {
     /// Objects if both nodes are the only voter of a group, by recoveries of which neither knew the other.
     fn objection_to_twin(&self, theirs: &[Lineage], their_running_ms: u64) -> Option<Refusal> {
         let is_twin = |own: &Lineage| own.is_sole_voter && theirs.iter().any(|theirs| theirs.is_twin_of(own));
-        let own = self.current().into_iter().find(is_twin)?;
+        let mut twins = self.current().into_iter().filter(is_twin);
+        let own = twins.next()?;
         let verdict = if their_running_ms < self.running_ms() { HAS_LEADER } else { "was recovered twice" };
         let (group, voter) = (GroupId(own.group), own.voters[0]);
-        Some(Refusal::Refused(format!("group {group} {verdict}: node {voter} is its only voter too")))
+        let objection = format!("group {group} {verdict}: node {voter} is its only voter too");
+        Some(refusal(objection, twins.map(|it| GroupId(it.group))))
+    }
+
+    /// Objects if the two nodes follow different recoveries of a group. Their terms and log indexes may be equal.
+    fn objection_to_other_origin(&self, theirs: &[Lineage], kept: &KeptEntries) -> Option<Refusal> {
+        let (own_kept, history) = (self.kept_entries(), self.history.lock());
+        let mut differing = theirs.iter().filter_map(|&Lineage { group, recoveries, .. }| {
+            let (own, other) = (own_kept.origin(group, recoveries)?, kept.origin(group, recoveries)?);
+            (own != other && history.recoveries(group) == Some(recoveries)).then_some((GroupId(group), own, other))
+        });
+        let (group, own, other) = differing.next()?;
+        let groups = String::from_iter(differing.map(|(group, ..)| format!(",{group}")));
+        Some(Refusal::Wait(format!(
+            "group {group} was recovered on both node {own} and node {other}. Stop the nodes that follow the recovery that \
+             you give up, and run `corering cluster discard DIR --group {group}{groups}` on each"
+        )))
     }
 
     /// Stops this node if the error is a peer's [`objection`] to a group with one voter. With more,
@@ -226,21 +239,25 @@ impl Takeovers {
         if let Err(failure) = saved {
             tracing::warn!("cannot record that the recovery was refused: {failure}");
         }
-        // This node may have the last replica of other groups.
-        let remedy = if group.is_root() {
-            "Unless a data group has lost its quorum, start this node with an empty directory and `--join`".to_owned()
-        } else {
-            format!(
-                "Delete this node's replica of each group that works (here {}), and start it again",
-                group.dir().display()
-            )
-        };
         self.control.send(ControlEvent::NodeFailed(Error::invalid(format!(
-            "{error}, so this node must not overwrite it after `corering cluster alone`. {remedy}. To overwrite the \
-             others' replicas instead, stop their nodes, repeat the command with `--discard-newer`, start this node, and then \
-             start each of them once the one before it is in sync"
+            "{error}, so this node must not overwrite it after `corering cluster alone`. Do not empty the directory, which \
+             may have the last replica of other groups. Run `corering cluster discard {} --group {group}`, also for each other \
+             group that works, and start this node again. To overwrite the others' replicas instead, stop their nodes, repeat \
+             `corering cluster alone` with `--discard-newer`, start this node, and then start each of them once the one before \
+             it is in sync",
+            self.dir.display()
         ))));
     }
+}
+
+/// Adds the further groups that work.
+fn refusal(objection: String, others: impl Iterator<Item = GroupId>) -> Refusal {
+    let others = Vec::from_iter(others.map(|group| group.to_string())).join(",");
+    Refusal::Refused(if others.is_empty() {
+        objection
+    } else {
+        format!("{objection} (these groups work too: {others})")
+    })
 }
 
 /// The replicas in the directory, including the root group's.
@@ -277,8 +294,13 @@ pub(crate) fn objection(node: &Node, key: &Fingerprint, message: &Value) -> Opti
     if matches!(objection, Some(Refusal::Refused(_))) {
         return objection;
     }
-    let objection = takeovers.objection_to_outdated(node, &theirs, &kept).or(objection);
+    let objection = takeovers
+        .objection_to_other_origin(&theirs, &kept)
+        .or_else(|| takeovers.objection_to_outdated(node, &theirs, &kept))
+        .or(objection);
     if objection.is_none() {
+        // Also without a replica, because a later one comes from the recovery that this node accepts now.
+        takeovers.kept_entries.lock().adopt_origins(&kept);
         // This node may come to lead those groups.
         kept.retain_before(|group| takeovers.history.lock().recoveries(group).map_or(0, |_| u64::MAX));
         // The recovered node alone knows whether its permission still holds.

@@ -1,0 +1,124 @@
+//! `corering cluster discard`: a node gives up some of its replicas, and keeps the others.
+
+use crate::cluster_groups::{expect, text};
+use crate::common::cluster::Cluster;
+use crate::common::{Client, until};
+use crate::group_failures::two_groups;
+use crate::group_operations::{await_status, tool};
+
+fn alone(cluster: &Cluster, node: usize, groups: &str) {
+    tool(0, &["cluster", "alone", "--group", groups, "--discard-newer"], &[&cluster.dir(node)]);
+}
+
+fn discard(cluster: &Cluster, node: usize, groups: &str, status: i32) -> String {
+    tool(status, &["cluster", "discard", "--group", groups], &[&cluster.dir(node)])
+}
+
+fn reply(cluster: &Cluster, node: usize, command: &str) -> Option<String> {
+    let words = Vec::from_iter(command.split(' '));
+    let reply = Client::try_connect(cluster.port(node)).and_then(|mut client| client.try_call(&words));
+    reply.ok().filter(|reply| !reply.is_error()).map(|reply| text(&reply))
+}
+
+fn run(cluster: &Cluster, node: usize, command: &str) {
+    until(command, || reply(cluster, node, command).is_some());
+}
+
+#[test]
+fn a_node_gives_up_its_recovery_of_root_and_keeps_the_last_replicas_of_the_data() {
+    let mut cluster = two_groups(&[]);
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    alone(&cluster, 0, "all");
+    cluster.start(0, &[]);
+    // Its catalog gets the higher version, and neither that nor the removal may spread later.
+    for command in ["MSET a last b last", "ACL SETUSER lost", "ACL SETUSER lost on", "ACL SETUSER lost +get"] {
+        run(&cluster, 0, command);
+    }
+    until("node 2 is removed", || cluster.run(&["cluster", "remove", "2"]).is_ok());
+    cluster.stop(0);
+    assert!(discard(&cluster, 0, "root", 5).contains("no running node knows another leader"));
+
+    alone(&cluster, 1, "root");
+    cluster.start(1, &[]);
+    let (status, log) = cluster.launch(0, &[]).map_or_else(|it| it, |mut node| (node.wait(), node.log_text()));
+    let advice = format!("cluster discard {} --group root", cluster.dir(0).display());
+    assert!(status.code() == Some(1) && log.contains(&advice), "{status}: {log}");
+    assert!(discard(&cluster, 0, "root,8192", 5).contains("group 8192"));
+    assert!(discard(&cluster, 0, "7", 1).contains("only of: 0, 8192, root"));
+    discard(&cluster, 0, "root", 0);
+
+    [0, 2].into_iter().for_each(|node| cluster.start(node, &[]));
+    await_status(&cluster, "1 of 3 voters can fail");
+    run(&cluster, 1, "ACL SETUSER kept");
+    for node in 0..3 {
+        until("it has the users", || reply(&cluster, node, "ACL USERS").as_deref() == Some("default kept"));
+        expect(&mut Client::connect(cluster.port(node)), "MGET a b => last last");
+    }
+}
+
+#[test]
+fn newer_entries_of_root_and_of_data_groups_are_kept() {
+    let mut cluster = two_groups(&[]);
+    cluster.stop(2);
+    run(&cluster, 0, "MSET a new b new");
+    run(&cluster, 0, "ACL SETUSER newer");
+    (0..2).for_each(|node| cluster.stop(node));
+    tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(2)]);
+    [2, 0].into_iter().for_each(|node| cluster.start(node, &[]));
+    run(&cluster, 2, "MSET a outdated b outdated");
+    until("node 0 objects", || cluster.logs().contains("node 0 has newer entries"));
+
+    [2, 0].into_iter().for_each(|node| cluster.stop(node));
+    alone(&cluster, 0, "root,0,8192");
+    cluster.start(0, &[]);
+    run(&cluster, 0, "MGET a b");
+    discard(&cluster, 2, "root,0,8192", 0);
+    (1..3).for_each(|node| cluster.start(node, &[]));
+    await_status(&cluster, "1 of 3 voters can fail");
+    expect(&mut Client::connect(cluster.port(2)), "MGET a b => new new\nACL USERS => default newer");
+}
+
+#[test]
+fn a_follower_of_one_recovery_does_not_mix_with_another() {
+    for group in ["8192", "root"] {
+        let mut cluster = two_groups(&[]);
+        (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+        alone(&cluster, 2, group);
+        (1..3).for_each(|node| cluster.start(node, &[]));
+        let (change, query) = if group == "root" { ("ACL SETUSER lost", "ACL USERS") } else { ("SET a lost", "GET a") };
+        run(&cluster, 2, change);
+        until("node 1 follows", || {
+            let log = cluster.nodes[1].as_ref().unwrap().log_text();
+            (log.contains("by a snapshot") || log.contains("joined the cluster"))
+                && std::fs::read_to_string(cluster.dir(1).join("node")).unwrap().contains(r#""origins":[["#)
+                && reply(&cluster, 1, query).is_some_and(|it| it.contains("lost"))
+        });
+        (1..3).for_each(|node| cluster.stop(node));
+
+        alone(&cluster, 0, group);
+        (0..2).for_each(|node| cluster.start(node, &[]));
+        until("they put each other off", || cluster.logs().contains(&format!("group {group} was recovered on both")));
+        cluster.stop(1);
+        for node in 1..3 {
+            discard(&cluster, node, group, 0);
+        }
+        (1..3).for_each(|node| cluster.start(node, &[]));
+        await_status(&cluster, "1 of 3 voters can fail");
+        for node in 0..3 {
+            until("the change is gone", || reply(&cluster, node, query).is_some_and(|it| !it.contains("lost")));
+        }
+    }
+}
+
+#[test]
+fn a_root_replica_is_rebuilt_although_no_node_has_the_first_group() {
+    let mut cluster = two_groups(&[]);
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    (0..2).for_each(|node| std::fs::remove_dir_all(cluster.dir(node).join("groups/00000")).unwrap());
+    alone(&cluster, 0, "root");
+    cluster.start(0, &[]);
+    until("it leads", || cluster.run(&["cluster", "invite"]).is_ok());
+    discard(&cluster, 1, "root", 0);
+    cluster.start(1, &[]);
+    run(&cluster, 1, "SET a 1");
+}
