@@ -26,13 +26,19 @@ impl Awaited for WaitGroup {
 
 /// A set of waiters whose results are ready. Dropping the set wakes them.
 #[derive(Default)]
-pub struct Wakes(Vec<Arc<dyn Awaited>>);
+pub struct Wakes {
+    /// Most sets have one waiter, and allocate nothing.
+    first: Option<Arc<dyn Awaited>>,
+    others: Vec<Arc<dyn Awaited>>,
+}
 
 impl Wakes {
     /// Adds a waiter, unless it is already in the set.
     pub fn add<T: Awaited + 'static>(&mut self, awaited: &Arc<T>) {
-        if !self.0.iter().any(|added| std::ptr::addr_eq(Arc::as_ptr(added), Arc::as_ptr(awaited))) {
-            self.0.push(Arc::clone(awaited) as Arc<dyn Awaited>);
+        let is_same = |added: &Arc<dyn Awaited>| std::ptr::addr_eq(Arc::as_ptr(added), Arc::as_ptr(awaited));
+        let first = self.first.get_or_insert_with(|| Arc::clone(awaited) as Arc<dyn Awaited>);
+        if !is_same(first) && !self.others.iter().any(is_same) {
+            self.others.push(Arc::clone(awaited) as Arc<dyn Awaited>);
         }
     }
 }
@@ -40,7 +46,7 @@ impl Wakes {
 impl Drop for Wakes {
     #[inline]
     fn drop(&mut self) {
-        self.0.iter().for_each(|awaited| awaited.wake());
+        self.first.iter().chain(&self.others).for_each(|awaited| awaited.wake());
     }
 }
 

@@ -17,7 +17,7 @@ use corering_base::prefetch::{CACHE_LINE, prefetch, prefetch_lines};
 use corering_format::block::{BlockRef, Entries};
 use corering_format::compressed::{CompressedBlock, DecompressedBlock, VerifiedBlock, is_compressed};
 use corering_format::table_index::BlockHandle;
-use corering_runtime::{BLOCK, MappedFile as _, OnMiss};
+use corering_runtime::{BLOCK, DirectVisit, MappedFile as _, OnMiss};
 
 use super::file::{Table, byte_range};
 use super::merge::Direction;
@@ -228,6 +228,9 @@ impl Table {
         }
         // While memory is short, the copy may not come from the page cache.
         let was_short = self.map.is_short_of_memory();
+        if was_short && let Some(block) = self.read_direct_block(handle, number, on_miss) {
+            return block.map(VerifiedBlock::Owned);
+        }
         let stored = self.copy_block(handle, number, on_miss)?;
         Ok(match self.verify_stored(&stored, handle, number)? {
             VerifiedBlock::Owned(block) => VerifiedBlock::Owned(block),
@@ -236,6 +239,27 @@ impl Table {
             }
             VerifiedBlock::InPlace(_) => VerifiedBlock::InPlace(self.block_in_place(handle, number)?),
         })
+    }
+
+    /// Decodes a block from the buffer of its direct read, or fails for that read. `None`: the page cache may have it.
+    fn read_direct_block(
+        &self,
+        handle: BlockHandle,
+        number: usize,
+        on_miss: OnMiss,
+    ) -> Option<Result<DecompressedBlock>> {
+        let mut decoded = None;
+        let mut decode = |stored: &[u8]| {
+            self.note_read(handle.at);
+            decoded = Some(self.verify_stored(stored, handle, number).map(|block| match block {
+                VerifiedBlock::Owned(block) => block,
+                VerifiedBlock::InPlace(block) => DecompressedBlock::copy_of(block),
+            }));
+        };
+        match self.map.visit_direct_read(byte_range(handle), on_miss, &mut decode) {
+            DirectVisit::Missed => Some(Err(self.miss_of_copy(handle, number))),
+            DirectVisit::Visited | DirectVisit::Undecided => decoded,
+        }
     }
 
     /// A copy of the block as it is stored, unverified.

@@ -127,6 +127,20 @@ impl Table {
         miss: MissPolicy<'a>,
     ) -> Result<Lookup<'a>> {
         let Some(handle) = self.found_handle(number)? else { return Ok(Lookup::Missing) };
+        self.get_at((handle, number), keyspace, key, hash, at, miss)
+    }
+
+    /// Same as [`Table::get_in_block`], with the block's handle.
+    #[inline(always)]
+    pub(super) fn get_at<'a>(
+        &'a self,
+        (handle, number): (BlockHandle, usize),
+        keyspace: Keyspace,
+        key: &[u8],
+        hash: u64,
+        at: CommitTs,
+        miss: MissPolicy<'a>,
+    ) -> Result<Lookup<'a>> {
         self.sample_residency(handle, number, hash);
         let block = if let Some(cached) = self.cache().get(number) {
             self.index_block_if_hot(handle, number)?;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
+use corering_format::table_index::BlockHandle;
 use corering_runtime::{ColdRange, OnMiss};
 
 use super::file::{ReadPurpose, Table};
@@ -76,8 +77,9 @@ impl ReadState {
         miss: MissPolicy<'a>,
     ) -> Result<Lookup<'a>> {
         let mut tables = self.tables.runs().iter().flat_map(|run| run.tables_of(keyspace, key));
-        if let Some((table, number)) = tables.find_map(|table| Some((table, cold.block_in(&table.map)?)))
-            && let Ok(found) = table.get_in_block(number, keyspace, key, Table::hash(keyspace, key), at, miss)
+        if let Some((table, (number, bytes))) = tables.find_map(|table| Some((table, cold.block_in(&table.map)?)))
+            && let block = (BlockHandle { at: bytes.start as u64, len: bytes.len() as u32 }, number)
+            && let Ok(found) = table.get_at(block, keyspace, key, Table::hash(keyspace, key), at, miss)
             && found != Lookup::Missing
         {
             return Ok(self.range_tombstones.apply(keyspace, key, at, found));

@@ -74,9 +74,9 @@ impl ColdRange {
         Error::io_at("read", path, at, io::Error::new(io::ErrorKind::WouldBlock, self))
     }
 
-    /// The number of the block, if the read was copying one from this mapping.
-    pub fn block_in(&self, map: &Mapping) -> Option<usize> {
-        self.copied_block.filter(|_| Arc::ptr_eq(&self.map, map))
+    /// The number and the position of the block, if the read was copying one from this mapping.
+    pub fn block_in(&self, map: &Mapping) -> Option<(usize, Range<usize>)> {
+        Some((self.copied_block.filter(|_| Arc::ptr_eq(&self.map, map))?, self.range.clone()))
     }
 
     /// The range at which this read stopped, if it did.

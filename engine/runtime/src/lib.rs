@@ -230,6 +230,11 @@ pub trait Mapped: Deref<Target = [u8]> + Send + Sync {
     fn try_read(&self, at: usize, buf: &mut [u8]) -> io::Result<bool> {
         self.read(at, buf).map(|()| true)
     }
+    /// Saves the buffer of a [`Mapped::read`] or [`Mapped::try_read`] where direct reads decide its
+    /// result. Passes the bytes of a [kept](Mapped::keep_read) one to `visit`.
+    fn visit_direct_read(&self, _range: Range<usize>, _on_miss: OnMiss, _visit: &mut dyn FnMut(&[u8])) -> DirectVisit {
+        DirectVisit::Undecided
+    }
     /// Whether the range can be read without the disk.
     fn is_resident(&self, _range: Range<usize>) -> bool {
         true
@@ -272,6 +277,16 @@ pub trait Mapped: Deref<Target = [u8]> + Send + Sync {
     fn is_short_of_memory(&self) -> bool {
         false
     }
+}
+
+/// The result of [`Mapped::visit_direct_read`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DirectVisit {
+    Visited,
+    /// As if [`Mapped::try_read`] had returned false. Only with [`OnMiss::Fail`].
+    Missed,
+    /// The page cache may have the bytes.
+    Undecided,
 }
 
 /// See [`Mapped::plan_direct_read`].

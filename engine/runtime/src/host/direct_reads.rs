@@ -73,11 +73,11 @@ impl DirectReads {
         }
     }
 
-    /// Fills `buf` if the extent is still kept.
-    pub fn copy(&self, extent: &Extent, buf: &mut [u8]) -> bool {
+    /// Passes the extent's bytes to `visit` if they are still kept.
+    pub fn visit(&self, extent: &Extent, visit: &mut dyn FnMut(&[u8])) -> bool {
         let Some(slot) = self.slot(extent) else { return false };
         let Some(kept) = slot.as_ref().filter(|kept| kept.extent == *extent) else { return false };
-        buf.copy_from_slice(&kept.buf[extent.range.start - kept.at..][..buf.len()]);
+        visit(&kept.buf[extent.range.start - kept.at..][..extent.range.len()]);
         true
     }
 }

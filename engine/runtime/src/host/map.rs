@@ -21,7 +21,9 @@ use super::direct_reads::{DIRECT_LEN_MAX, DirectReads, Extent};
 use super::file::HostFile;
 use super::fork::ForkDetector;
 use super::sys;
-use crate::{AlignedBuf, BLOCK, DirectRead, File as _, IoBuf, Mapped, OnMiss, PendingReads, short_read_error};
+use crate::{
+    AlignedBuf, BLOCK, DirectRead, DirectVisit, File as _, IoBuf, Mapped, OnMiss, PendingReads, short_read_error,
+};
 
 /// The read-around window: one block per bit of a word. Twice and half this size were both slower
 /// where fresh memory is expensive.
@@ -155,15 +157,10 @@ impl MappedFile {
 
     /// Fills `buf` if all of it is in memory.
     fn read_resident(&self, map: &Mmap, range: &Range<usize>, buf: &mut [u8], on_miss: OnMiss) -> io::Result<bool> {
-        self.memory_pressure.record_fetch();
-        if let Some(direct) = self.memory_pressure.direct_reads.get().filter(|_| self.memory_pressure.is_active())
-            && direct.copy(&self.extent(range), buf)
-        {
-            return Ok(true);
-        }
-        if on_miss == OnMiss::Fail && self.may_bypass_cache(range) && !self.is_still_fetched(map, range) {
-            // The attempt below would start a read into the page cache.
-            return Ok(false);
+        match self.visit_direct_read(range.clone(), on_miss, &mut |bytes| buf.copy_from_slice(bytes)) {
+            DirectVisit::Visited => return Ok(true),
+            DirectVisit::Missed => return Ok(false),
+            DirectVisit::Undecided => self.memory_pressure.record_fetch(),
         }
         let attempt = self.descriptor().map(|file| sys::read_without_waiting(file, range.start as u64, buf));
         match attempt {
@@ -255,6 +252,24 @@ impl Mapped for MappedFile {
             self.read_around(map, &range);
         }
         Ok(is_read)
+    }
+
+    fn visit_direct_read(&self, range: Range<usize>, on_miss: OnMiss, visit: &mut dyn FnMut(&[u8])) -> DirectVisit {
+        let (Some(map), pressure) = (self.map_containing(&range), &self.memory_pressure) else {
+            return DirectVisit::Undecided;
+        };
+        let direct = pressure.direct_reads.get().filter(|_| pressure.is_active());
+        if direct.is_some_and(|direct| direct.visit(&self.extent(&range), visit)) {
+            pressure.record_fetch();
+            return DirectVisit::Visited;
+        }
+        // Even a read that does not wait would start loading the range into the page cache.
+        if on_miss == OnMiss::Fail && self.may_bypass_cache(&range) && !self.is_still_fetched(map, &range) {
+            pressure.record_fetch();
+            self.note_absent(&range);
+            return DirectVisit::Missed;
+        }
+        DirectVisit::Undecided
     }
 
     fn is_resident(&self, range: Range<usize>) -> bool {
