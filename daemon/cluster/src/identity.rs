@@ -113,6 +113,12 @@ impl NodeIdentity {
         Ok((DirectoryLock::acquire(dir)?, NodeIdentity::load_or_create(dir)?))
     }
 
+    /// Puts these nodes before the other known ones, and replaces their addresses.
+    pub(super) fn add_peers(&mut self, nodes: Vec<NodeInfo>) {
+        self.peers.retain(|known| nodes.iter().all(|node| node.key != known.key));
+        self.peers.splice(..0, nodes);
+    }
+
     /// Forgets what a discarded root replica has decided, which would otherwise spread to the other nodes. Its users
     /// still apply until the leader's arrive, which any version of the catalog now does.
     pub(super) fn forget_discarded_root(&mut self) {

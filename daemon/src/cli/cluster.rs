@@ -128,7 +128,11 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             Ok(())
         }
         Some((name @ ("grow" | "split" | "balance" | "backup"), matches)) => super::cluster_groups::run(name, matches),
-        Some(("discard", matches)) => super::cluster_groups::discard(&node_dir(matches)?, &group_names(matches)),
+        Some(("discard", matches)) => super::cluster_groups::discard(
+            &node_dir(matches)?,
+            &group_names(matches),
+            matches.get_flag("discard-newer"),
+        ),
         Some(("alone", matches)) => {
             let (dir, names) = (node_dir(matches)?, group_names(matches));
             let options =

@@ -53,6 +53,7 @@ pub fn commands() -> [Command; 5] {
             )
             .arg(super::encryption::key_flag())
             .arg(group_flag().required(true).help("The groups: numbers, or `root`"))
+            .arg(switch("discard-newer", "Also give up entries that are newer than the recovery of the group's leader"))
             .arg(required_path_arg("dir", "DIR", "The node's directory")),
     ]
 }
@@ -98,8 +99,9 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
     ))
 }
 
-pub fn discard(dir: &NodeDir, names: &[&str]) -> Result<(), Failure> {
-    let groups = Vec::from_iter(discard::discard(dir, names)?.iter().map(ToString::to_string)).join(", ");
+pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<(), Failure> {
+    let groups =
+        Vec::from_iter(discard::discard(dir, names, discard_newer)?.iter().map(ToString::to_string)).join(", ");
     exit::print(format_args!(
         "This node has given up its replicas of the groups {groups}, with the changes that only they had. Start it.\n"
     ))

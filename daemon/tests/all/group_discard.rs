@@ -69,8 +69,20 @@ fn newer_entries_of_root_and_of_data_groups_are_kept() {
     until("node 0 objects", || cluster.logs().contains("node 0 has newer entries"));
 
     [2, 0].into_iter().for_each(|node| cluster.stop(node));
+    // By mistake the outdated node starts first, and the newer one is to be discarded, before and after its recovery.
+    cluster.start(2, &[]);
+    run(&cluster, 2, "MGET a b");
+    assert!(discard(&cluster, 0, "8192", 5).contains("it has newer entries"));
+    cluster.stop(2);
+    // Node 1 may have a later term's first entry.
     alone(&cluster, 0, "root,0,8192");
+    cluster.start(2, &[]);
+    run(&cluster, 2, "MGET a b");
+    assert!(discard(&cluster, 0, "8192", 5).contains("it has newer entries"));
     cluster.start(0, &[]);
+    let mut outdated = cluster.nodes[2].take().unwrap();
+    let (status, log) = (outdated.wait(), outdated.log_text());
+    assert!(status.code() == Some(1) && log.contains("and had newer entries"), "{status}: {log}");
     run(&cluster, 0, "MGET a b");
     discard(&cluster, 2, "root,0,8192", 0);
     (1..3).for_each(|node| cluster.start(node, &[]));
@@ -108,6 +120,26 @@ fn a_follower_of_one_recovery_does_not_mix_with_another() {
             until("the change is gone", || reply(&cluster, node, query).is_some_and(|it| !it.contains("lost")));
         }
     }
+}
+
+#[test]
+fn a_recovery_is_given_up_for_nodes_that_it_has_removed() {
+    let mut cluster = two_groups(&[]);
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    alone(&cluster, 0, "all");
+    cluster.start(0, &[]);
+    for node in ["1", "2"] {
+        until("it is removed", || cluster.run(&["cluster", "remove", node]).is_ok());
+    }
+    cluster.stop(0);
+    (1..3).for_each(|node| cluster.start(node, &[]));
+    for command in ["MSET a 1 b 1", "ACL SETUSER kept"] {
+        run(&cluster, 1, command);
+    }
+    discard(&cluster, 0, "root,0,8192", 0);
+    cluster.start(0, &[]);
+    await_status(&cluster, "1 of 3 voters can fail");
+    expect(&mut Client::connect(cluster.port(0)), "MGET a b => 1 1\nACL USERS => default kept");
 }
 
 #[test]

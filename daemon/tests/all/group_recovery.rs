@@ -286,8 +286,11 @@ fn a_backup_right_after_a_recovery_has_the_cache_limits() {
 fn of_two_nodes_that_were_made_the_only_voter_the_later_one_stops() {
     let mut cluster = two_groups(&[]);
     (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
-    (0..2).for_each(|node| _ = tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(node)]));
     for (first, later) in [(0, 1), (1, 0)] {
+        // The logs may differ by an entry. A refusal ends the permission.
+        (0..2).for_each(|node| {
+            _ = tool(0, &["cluster", "alone", "--group", "all", "--discard-newer"], &[&cluster.dir(node)])
+        });
         cluster.start(first, &[]);
         let port = cluster.port(first);
         until("it serves", || !Client::connect(port).cmd("MSET a 1 b 1").is_error());

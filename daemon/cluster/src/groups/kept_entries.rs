@@ -64,6 +64,11 @@ impl KeptEntries {
             && self.last.get(&(group, recoveries(last.term))).is_some_and(|kept| last > *kept)
     }
 
+    /// Whether the recoveries of `other` have kept entries that must outlast this side's recovery with this number.
+    pub fn protects_kept(&self, group: u16, recovery: u64, other: &KeptEntries) -> bool {
+        other.last.range((group, 0)..=(group, u64::MAX)).any(|(_, last)| self.protects(group, recovery, *last))
+    }
+
     pub fn merge(&mut self, other: KeptEntries) {
         merge_highest(&mut self.last, other.last);
         merge_highest(&mut self.discarding, other.discarding);

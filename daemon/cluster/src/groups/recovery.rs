@@ -14,7 +14,7 @@ use corering_exec::exit::{self, Failure};
 use corering_groups::GroupId;
 
 use super::kept_entries::KeptEntries;
-use super::survey::{Survey, stored_members};
+use super::survey::{Survey, stored_members, stored_peers};
 use crate::directory_lock::DirectoryLock;
 use crate::identity::NodeIdentity;
 use crate::join::run_on_thread;
@@ -76,7 +76,7 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
     let known = stored()?;
     named_groups(dir, &Vec::from_iter(names.iter().copied().filter(|name| *name != "all")), &known)?;
     let is_named = |group: &GroupId| names.iter().any(|name| *name == "all" || *name == group.to_string());
-    let (survey, mut done) = (Survey::take(dir)?, Vec::new());
+    let (survey, mut done) = (Survey::take(dir, &identity)?, Vec::new());
     let check = |group| survey.check(group, &*host_of(&dir.host()?, group)?, discard_newer);
     // A refusal should come before the first change.
     stored()?.into_iter().filter(is_named).try_for_each(check)?;
@@ -87,6 +87,8 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
     if !unreached.is_empty() {
         exit::warn(&format!("{} could not be asked; writes that only they have will be lost", unreached.join(", ")));
     }
+    // `corering cluster discard` must find them even after their removal.
+    identity.add_peers(stored_peers(dir, &identity)?.1);
     // A split in a replica's log adds another replica.
     while let Some(group) = stored()?.into_iter().find(|group| is_named(group) && !done.contains(group)) {
         let mut recover_group = || {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use corering_engine::Error;
 use corering_engine::raft::store::RaftStore;
-use corering_engine::raft::{LogId, LogIndex, Member, RaftGroup as _, ReplicaId, Term};
+use corering_engine::raft::{LogId, LogIndex, Member, RaftGroup as _, Term};
 use corering_engine::replication::last_entry;
 use corering_engine::runtime::Host;
 use corering_engine::runtime::net::connect;
@@ -20,6 +20,7 @@ use corering_exec::exit::{self, Failure};
 use corering_groups::{GroupId, LocalReplica};
 use serde_json::{Value, json};
 
+use super::takeover::KEPT_ENTRIES_MAX;
 use crate::identity::NodeIdentity;
 use crate::listener::set_timeouts;
 use crate::node::Node;
@@ -31,7 +32,7 @@ use crate::protocol;
 /// A node reads the end of each of its logs before it replies.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A node's reply: its running replicas, by group.
+/// A node's reply: its running replicas, by group, and what their recoveries have kept.
 pub(crate) fn answer(node: &Node) -> Value {
     let describe = |replica: &LocalReplica| {
         let status = replica.raft.status();
@@ -39,11 +40,14 @@ pub(crate) fn answer(node: &Node) -> Value {
         json!({
             "id": replica.raft.quarantine_cause().is_none().then_some(status.id.0),
             "voters": voters,
+            "term": status.term.0,
             "leader": status.leader.map(|leader| leader.0),
             "last": replica.last_logged().ok().flatten().map(|last| [last.term.0, last.index.0]),
         })
     };
-    node.groups.replicas().iter().map(|replica| (replica.group.to_string(), describe(replica))).collect()
+    let mut reply = Value::from_iter(node.groups.replicas().iter().map(|it| (it.group.to_string(), describe(it))));
+    reply["kept_entries"] = node.peers.takeovers.kept_entries().to_json(KEPT_ENTRIES_MAX);
+    reply
 }
 
 /// The members that a stopped replica last knew.
@@ -55,39 +59,53 @@ pub(super) fn stored_members(host: &dyn Host) -> Result<Vec<Member>, Error> {
 /// The reply of each running node, or why it gave none.
 pub(super) struct Survey(Vec<(NodeId, Result<Value, String>)>);
 
+/// Each node's [`answer`], or why it gave none. `None` if it is not running.
+pub(super) fn ask_nodes(
+    identity: &NodeIdentity,
+    nodes: &[NodeInfo],
+) -> Result<Vec<Option<Result<Value, String>>>, Failure> {
+    let tls = identity.tls()?;
+    let ask_once = |info: &NodeInfo| {
+        let stream = connect(&info.cluster_address, CONNECT_TIMEOUT).ok()?;
+        let proofs = identity.removals.proofs(&identity.secret, [&tls.fingerprint, &info.key]);
+        let call = || -> io::Result<Value> {
+            set_timeouts(&stream, Some(REPLY_TIMEOUT))?;
+            protocol::call(&mut tls.connect(stream, &info.key)?, &json!({ "want": "replicas", "proofs": proofs }))
+        };
+        // Something else is at its address, with another key or protocol.
+        Some(call()).filter(|reply| !reply.as_ref().is_err_and(|error| error.kind() == ErrorKind::InvalidData))
+    };
+    let ask = |info: &NodeInfo| {
+        // A node drops a connection whose handshake is slow, as on a busy machine.
+        let reply = match ask_once(info)? {
+            Err(error) if !matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::WouldBlock) => {
+                ask_once(info)?
+            }
+            reply => reply,
+        };
+        Some(reply.map_err(|error| match protocol::is_unknown_request(&error) {
+            true => "it runs an older release".to_owned(),
+            false => error.to_string(),
+        }))
+    };
+    Ok(std::thread::scope(|scope| {
+        let calls = Vec::from_iter(nodes.iter().map(|info| scope.spawn(move || ask(info))));
+        calls.into_iter().map(|call| call.join().ok().flatten()).collect()
+    }))
+}
+
+/// The other nodes that the root replica lists.
+pub(super) fn stored_peers(dir: &NodeDir, identity: &NodeIdentity) -> Result<(Vec<NodeId>, Vec<NodeInfo>), Failure> {
+    let (own_key, members) = (identity.tls()?.fingerprint, stored_members(&*dir.host()?)?);
+    let others = members.iter().filter_map(|member| Some((member.node, NodeInfo::from_member(member)?)));
+    Ok(others.filter(|(_, info)| info.key != own_key).unzip())
+}
+
 impl Survey {
-    pub fn take(dir: &NodeDir) -> Result<Survey, Failure> {
-        let identity = NodeIdentity::load_or_create(dir)?;
-        let (tls, members) = (identity.tls()?, stored_members(&*dir.host()?)?);
-        let ask_once = |info: &NodeInfo| {
-            let stream = connect(&info.cluster_address, CONNECT_TIMEOUT).ok()?;
-            let proofs = identity.removals.proofs(&identity.secret, [&tls.fingerprint, &info.key]);
-            let call = || -> io::Result<Value> {
-                set_timeouts(&stream, Some(REPLY_TIMEOUT))?;
-                protocol::call(&mut tls.connect(stream, &info.key)?, &json!({ "want": "replicas", "proofs": proofs }))
-            };
-            // Something else is at its address, with another key or protocol.
-            Some(call()).filter(|reply| !reply.as_ref().is_err_and(|error| error.kind() == ErrorKind::InvalidData))
-        };
-        let ask = |info: NodeInfo| {
-            // A node drops a connection whose handshake is slow, as on a busy machine.
-            let reply = match ask_once(&info)? {
-                Err(error) if !matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::WouldBlock) => {
-                    ask_once(&info)?
-                }
-                reply => reply,
-            };
-            Some(reply.map_err(|error| match protocol::is_unknown_request(&error) {
-                true => "it runs an older release".to_owned(),
-                false => error.to_string(),
-            }))
-        };
-        let others = members.iter().filter_map(|member| Some((member.node, NodeInfo::from_member(member)?)));
-        let others = others.filter(|(_, info)| info.key != tls.fingerprint);
-        Ok(Survey(std::thread::scope(|scope| {
-            let calls = Vec::from_iter(others.map(|(node, info)| (node, scope.spawn(move || ask(info)))));
-            calls.into_iter().filter_map(|(node, call)| Some((node, call.join().ok()??))).collect()
-        })))
+    pub fn take(dir: &NodeDir, identity: &NodeIdentity) -> Result<Survey, Failure> {
+        let (numbers, nodes) = stored_peers(dir, identity)?;
+        let replies = numbers.into_iter().zip(ask_nodes(identity, &nodes)?);
+        Ok(Survey(replies.filter_map(|(node, reply)| Some((node, reply?))).collect()))
     }
 
     /// The other members of this replica's group that could not be asked.
@@ -95,12 +113,6 @@ impl Survey {
         let own = RaftStore::peek_record(&replica.fs())?.id;
         let others = stored_members(replica)?.into_iter().filter(|member| member.id != own).map(|member| member.node);
         Ok(others.filter(|node| self.0.iter().all(|(asked, _)| asked != node)).collect())
-    }
-
-    /// Whether a running node knows a leader of the group that is not the replica `own`.
-    pub fn knows_other_leader(&self, group: GroupId, own: Option<ReplicaId>) -> bool {
-        let replies = self.0.iter().filter_map(|(_, reply)| reply.as_ref().ok());
-        replies.filter_map(|reply| reply[group.to_string()]["leader"].as_u64()).any(|id| Some(ReplicaId(id)) != own)
     }
 
     /// Fails unless this replica may overwrite those that are running.

@@ -3,8 +3,8 @@
 //! Guards: a node names such replicas before it sends any Raft frame, and in each health check, which
 //! spreads users and removals. A peer puts both off while it has newer entries than a recovery has kept,
 //! and otherwise does as `leader_history.rs` decides. If a refused group still has only one voter, the
-//! node stops. Of two nodes that were made the only voter of one group, the one that has started later
-//! stops, and the followers of one put off the other. Both sides keep their data.
+//! node stops. Of two nodes that were made the only voter of one group, the one that had older entries stops, or
+//! else the one that has started later. The followers of one put off the other. Both sides keep their data.
 //! Does not: compare logs after a recovery by an older release, which records no kept entry.
 
 use std::cell::LazyCell;
@@ -41,7 +41,7 @@ const NAMED_MAX: usize = 64;
 const PATIENCE_MIN: Duration = Duration::from_secs(5);
 const PATIENCE_FAILOVERS: u32 = 4;
 
-const KEPT_ENTRIES_MAX: usize = 4 * NAMED_MAX;
+pub(super) const KEPT_ENTRIES_MAX: usize = 4 * NAMED_MAX;
 
 /// The fields of a [`Lineage`].
 type Named = (u16, u64, Vec<u16>, bool);
@@ -196,14 +196,21 @@ impl Takeovers {
     }
 
     /// Objects if both nodes are the only voter of a group, by recoveries of which neither knew the other.
-    fn objection_to_twin(&self, theirs: &[Lineage], their_running_ms: u64) -> Option<Refusal> {
+    fn objection_to_twin(&self, theirs: &[Lineage], kept: &KeptEntries, their_running_ms: u64) -> Option<Refusal> {
         let is_twin = |own: &Lineage| own.is_sole_voter && theirs.iter().any(|theirs| theirs.is_twin_of(own));
-        let mut twins = self.current().into_iter().filter(is_twin);
-        let own = twins.next()?;
-        let verdict = if their_running_ms < self.running_ms() { HAS_LEADER } else { "was recovered twice" };
+        let (twins, own_kept) = (Vec::from_iter(self.current().into_iter().filter(is_twin)), self.kept_entries());
+        let is_newer = |own: &Lineage| kept.protects_kept(own.group, own.recoveries, &own_kept);
+        let is_outdated = |own: &Lineage| own_kept.protects_kept(own.group, own.recoveries, kept);
+        let is_first = their_running_ms < self.running_ms();
+        let mut staying = twins.iter().filter(|own| is_newer(own) || is_first && !is_outdated(own));
+        let (own, verdict) = match staying.next() {
+            Some(own) => (own, HAS_LEADER),
+            None => (twins.first()?, "was recovered twice"),
+        };
         let (group, voter) = (GroupId(own.group), own.voters[0]);
-        let objection = format!("group {group} {verdict}: node {voter} is its only voter too");
-        Some(refusal(objection, twins.map(|it| GroupId(it.group))))
+        let newer = if is_newer(own) { ", and had newer entries" } else { "" };
+        let objection = format!("group {group} {verdict}: node {voter} is its only voter too{newer}");
+        Some(refusal(objection, staying.map(|it| GroupId(it.group))))
     }
 
     /// Objects if the two nodes follow different recoveries of a group. Their terms and log indexes may be equal.
@@ -215,8 +222,13 @@ impl Takeovers {
         });
         let (group, own, other) = differing.next()?;
         let groups = String::from_iter(differing.map(|(group, ..)| format!(",{group}")));
+        let recovery = history.recoveries(group.0)?;
+        let newer = [(own, &own_kept, kept), (other, kept, &own_kept)]
+            .into_iter()
+            .find(|(_, this, that)| that.protects_kept(group.0, recovery, this))
+            .map_or_else(String::new, |(node, ..)| format!(", and node {node} had newer entries"));
         Some(Refusal::Wait(format!(
-            "group {group} was recovered on both node {own} and node {other}. Stop the nodes that follow the recovery that \
+            "group {group} was recovered on both node {own} and node {other}{newer}. Stop the nodes that follow the recovery that \
              you give up, and run `corering cluster discard DIR --group {group}{groups}` on each"
         )))
     }
@@ -289,7 +301,7 @@ pub(crate) fn objection(node: &Node, key: &Fingerprint, message: &Value) -> Opti
     }
     let (takeovers, mut kept) = (&node.peers.takeovers, KeptEntries::from_json(&message["kept_entries"]));
     let objection = objection_to_late_twin(node, &theirs)
-        .or_else(|| takeovers.objection_to_twin(&theirs, message["running_ms"].as_u64()?))
+        .or_else(|| takeovers.objection_to_twin(&theirs, &kept, message["running_ms"].as_u64()?))
         .or_else(|| takeovers.objection_to_later(key, &theirs));
     if matches!(objection, Some(Refusal::Refused(_))) {
         return objection;
