@@ -102,6 +102,9 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
 pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<(), Failure> {
     let groups =
         Vec::from_iter(discard::discard(dir, names, discard_newer)?.iter().map(ToString::to_string)).join(", ");
+    if groups.is_empty() {
+        return exit::print(format_args!("This node has no replica of those groups. Start it.\n"));
+    }
     exit::print(format_args!(
         "This node has given up its replicas of the groups {groups}, with the changes that only they had. Start it.\n"
     ))

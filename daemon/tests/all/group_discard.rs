@@ -1,8 +1,9 @@
 //! `corering cluster discard`: a node gives up some of its replicas, and keeps the others.
 
 use crate::cluster_groups::{expect, text};
+use crate::cluster_membership::{copy_of, restore_from};
 use crate::common::cluster::Cluster;
-use crate::common::{Client, until};
+use crate::common::{Client, corering, until};
 use crate::group_failures::two_groups;
 use crate::group_operations::{await_status, tool};
 
@@ -85,9 +86,36 @@ fn newer_entries_of_root_and_of_data_groups_are_kept() {
     assert!(status.code() == Some(1) && log.contains("and had newer entries"), "{status}: {log}");
     run(&cluster, 0, "MGET a b");
     discard(&cluster, 2, "root,0,8192", 0);
+    assert!(discard(&cluster, 2, "0,8192", 0).contains("has no replica of those groups"));
     (1..3).for_each(|node| cluster.start(node, &[]));
     await_status(&cluster, "1 of 3 voters can fail");
     expect(&mut Client::connect(cluster.port(2)), "MGET a b => new new\nACL USERS => default newer");
+}
+
+#[test]
+fn every_status_names_all_groups_in_which_a_node_has_newer_entries() {
+    let mut cluster = two_groups(&[]);
+    // Each of the nodes 1 and 2 misses a write to one group.
+    for (node, command) in [(1, "SET b new"), (2, "SET a new")] {
+        cluster.stop(node);
+        copy_of(&cluster.dir(node));
+        run(&cluster, 0, command);
+        cluster.start(node, &[]);
+        await_status(&cluster, "1 of 3 voters can fail");
+    }
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    for (node, group) in [(1, "0"), (2, "8192")] {
+        restore_from(&cluster.dir(node).with_extension("copy"), &cluster.dir(node));
+        tool(0, &["cluster", "alone", "--group", group], &[&cluster.dir(node)]);
+    }
+    (0..3).for_each(|node| cluster.start(node, &[]));
+    for node in 0..3 {
+        until("it names both groups", || {
+            let status = corering(&["cluster", "--port", &cluster.port(node).to_string()]).stdout;
+            String::from_utf8_lossy(&status)
+                .contains("node 0 has newer entries than the recovered replica, in the groups 0,8192.")
+        });
+    }
 }
 
 #[test]

@@ -22,9 +22,14 @@ use crate::node_dir::NodeDir;
 pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<Vec<GroupId>, Failure> {
     let (mut lock, mut identity) = lock_grown_node(dir)?;
     let stored = Vec::from_iter(group_directories(dir)?.into_iter().chain([GroupId::ROOT]));
-    let (groups, root) = (named_groups(dir, names, &stored)?, dir.host()?);
     identity.add_peers(stored_peers(dir, &identity)?.1);
     let replies = Vec::from_iter(ask_nodes(&identity, &identity.peers)?.into_iter().flatten().flatten());
+    // One list of groups then serves all nodes, and a repetition.
+    let is_only_elsewhere = |name: &str| {
+        stored.iter().all(|group| group.to_string() != name) && replies.iter().any(|reply| reply[name]["term"].is_u64())
+    };
+    let names = Vec::from_iter(names.iter().copied().filter(|name| !is_only_elsewhere(name)));
+    let (groups, root) = (named_groups(dir, &names, &stored)?, dir.host()?);
     for group in &groups {
         if let Some(objection) = objection(*group, &*host_of(&root, *group)?, &identity, &replies, discard_newer) {
             let message = format!("refusing to discard the replica of group {group}: {objection}. Nothing was changed");

@@ -40,6 +40,8 @@ const NAMED_MAX: usize = 64;
 /// How long a group without a leader holds off a recovered replica: a restart and an election.
 const PATIENCE_MIN: Duration = Duration::from_secs(5);
 const PATIENCE_FAILOVERS: u32 = 4;
+/// A running node sends several health checks in this time.
+const NEWER_GROUP_TTL: Duration = Duration::from_secs(5);
 
 pub(super) const KEPT_ENTRIES_MAX: usize = 4 * NAMED_MAX;
 
@@ -56,6 +58,8 @@ pub(crate) struct Takeovers {
     kept_entries: Mutex<KeptEntries>,
     /// The last entry in the files of each group, as of that state.
     last_entries: Mutex<HashMap<u16, (LogState, LogId)>>,
+    /// When a recovery of each group was last found to lack entries of this node.
+    newer_groups: Mutex<BTreeMap<GroupId, Instant>>,
     pub node: OnceLock<Weak<Node>>,
     dir: NodeDir,
     control: ControlSender,
@@ -87,6 +91,7 @@ impl Takeovers {
             meetings: Mutex::default(),
             kept_entries: Mutex::new(kept_entries),
             last_entries: Mutex::default(),
+            newer_groups: Mutex::default(),
             node: OnceLock::new(),
             dir: dir.clone(),
             control,
@@ -182,16 +187,27 @@ impl Takeovers {
                 Some(last)
             })
         };
-        let newer =
-            theirs.iter().filter(|it| last_of(it).is_some_and(|last| kept.protects(it.group, it.recoveries, last)));
-        let newer = Vec::from_iter(newer.map(|it| GroupId(it.group).to_string())).join(",");
+        let is_newer = |it: &&Lineage| last_of(it).is_some_and(|last| kept.protects(it.group, it.recoveries, last));
+        let newer = Vec::from_iter(theirs.iter().filter(is_newer).map(|it| (GroupId(it.group), Instant::now())));
+        if newer.is_empty() {
+            return None;
+        }
+        self.newer_groups.lock().extend(newer);
+        self.describe_newer_entries(node).map(Refusal::Wait)
+    }
+
+    /// Names the groups in which this node has newer entries than any recovered node that is running.
+    pub fn describe_newer_entries(&self, node: &Node) -> Option<String> {
         let own = node.groups.own_node().map_or_else(|| "this node".to_owned(), |own| format!("node {own}"));
-        (!newer.is_empty()).then(|| {
-            Refusal::Wait(format!(
-                "{own} has newer entries than the recovered replica, in the groups {newer}. To keep them, follow \
+        let mut groups = self.newer_groups.lock();
+        groups.retain(|_, found_at| found_at.elapsed() < NEWER_GROUP_TTL);
+        let names = Vec::from_iter(groups.keys().take(KEPT_ENTRIES_MAX).map(GroupId::to_string)).join(",");
+        (!names.is_empty()).then(|| {
+            format!(
+                "{own} has newer entries than the recovered replica, in the groups {names}. To keep them, follow \
                  \"Keeping newer entries\" in docs/groups-operations.md. To lose them, stop the recovered node, and repeat \
                  `corering cluster alone` with `--discard-newer`"
-            ))
+            )
         })
     }
 
