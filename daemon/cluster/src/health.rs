@@ -240,7 +240,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| (peer.run, peer.accepted_run) = (run, run));
     drain::end_if_restarted(node, from, run);
     record_members(node, from, message);
-    relay::record_versions(node, &message["rights"]);
+    relay::record_versions(node, from, &message["rights"]);
     peers.record_greeting(from, message);
     let numbers = |name: &str| serde_json::from_value::<Vec<u16>>(message[name].clone()).unwrap_or_default();
     peers.update_peer(from, |peer| {

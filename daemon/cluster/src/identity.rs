@@ -119,15 +119,16 @@ impl NodeIdentity {
         self.peers.splice(..0, nodes);
     }
 
-    /// Forgets what a discarded root replica has decided, which would otherwise spread to the other nodes. Its users
-    /// still apply until the leader's arrive, which any version of the catalog now does.
-    pub(super) fn forget_discarded_root(&mut self) {
+    /// For a root replica that comes from a leader with these kept entries. The removals of a discarded replica
+    /// would otherwise spread to the other nodes.
+    pub(super) fn replace_root(&mut self, kept: KeptEntries) {
         if std::mem::take(&mut self.is_root_discarded) {
-            let version = self.catalog.version.min(1);
-            self.catalog = Arc::new(Snapshot { version, rights_version: version, ..Snapshot::clone(&self.catalog) });
             self.removals = Removals::default();
-            self.kept_entries.retain_before(|group| if group == GroupId::ROOT.0 { 0 } else { u64::MAX });
         }
+        let is_root = |group| group == GroupId::ROOT.0;
+        self.kept_entries.retain_before(|group| if is_root(group) { 0 } else { u64::MAX });
+        self.kept_entries.adopt_origins(&kept, is_root);
+        self.kept_entries.merge(kept);
     }
 
     /// The TLS configuration for connections between nodes.

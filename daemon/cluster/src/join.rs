@@ -29,6 +29,7 @@ use serde_json::{Value, json};
 use super::access::Protection;
 use super::chunks::FramedChunks;
 use super::directory_lock::DirectoryLock;
+use super::groups::kept_entries::KeptEntries;
 use super::groups::recovery::stored_replicas;
 use super::groups::share::{self, Share};
 use super::identity::{NodeIdentity, Secret, random_bytes, unhex};
@@ -37,6 +38,7 @@ use super::listener::set_timeouts;
 use super::node::Node;
 use super::node_dir::NodeDir;
 use super::node_info::{NodeInfo, VERSION, format_address};
+use super::peers::CONNECT_TIMEOUT;
 use super::protocol;
 use super::removals::Removals;
 use super::shared_secret::SharedSecret;
@@ -185,9 +187,12 @@ struct JoinTarget {
 
 impl JoinTarget {
     fn connect(&self, tls: &NodeTls) -> io::Result<OutgoingStream> {
-        let stream = connect(&self.address, Duration::from_secs(2))?;
-        set_timeouts(&stream, Some(SOCKET_TIMEOUT))?;
-        tls.connect(stream, &self.key)
+        // A node that is joining too has bound its port, but does not answer.
+        let stream = connect(&self.address, CONNECT_TIMEOUT)?;
+        set_timeouts(&stream, Some(CONNECT_TIMEOUT))?;
+        let stream = tls.connect(stream, &self.key)?;
+        set_timeouts(stream.get_ref(), Some(SOCKET_TIMEOUT))?;
+        Ok(stream)
     }
 }
 
@@ -474,7 +479,7 @@ fn apply_join_reply(
     let node = NodeId(reply.get("node")?.as_u64()?.try_into().ok()?);
     identity.secret = unhex(reply.get("secret")?.as_str()?)?.try_into().ok()?;
     identity.peers = reply.get("peers")?.as_array()?.iter().map(NodeInfo::from_json).collect::<Option<_>>()?;
-    identity.forget_discarded_root();
+    identity.replace_root(KeptEntries::from_json(&reply["kept_entries"]));
     identity.removals.merge(Removals::from_json(&reply["removals"]));
     identity.peers.retain(|peer| peer.key != tls.fingerprint);
     let id = new_replica_id();

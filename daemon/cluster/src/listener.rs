@@ -256,6 +256,7 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
     let reply = json!({
         "secret": hex(&node.peers.first_secret),
         "removals": node.peers.removals().to_json(),
+        "kept_entries": node.peers.takeovers.kept_entries_of_root().to_json(usize::MAX),
         "consensus": algorithm.name(),
         "keyring": keyring,
         "node": number.0,

@@ -173,7 +173,11 @@ fn node_dir(matches: &ArgMatches) -> Result<NodeDir, Failure> {
 }
 
 fn group_names(matches: &ArgMatches) -> Vec<&str> {
-    matches.get_many::<String>("group").into_iter().flatten().map(String::as_str).collect()
+    // A group's directory has its number with leading zeros.
+    let names = matches.get_many::<String>("group").into_iter().flatten();
+    names
+        .map(|name| Some(name.trim_start_matches('0')).filter(|it| !it.is_empty() || name.is_empty()).unwrap_or("0"))
+        .collect()
 }
 
 fn node_name(matches: &ArgMatches) -> &str {

@@ -1,5 +1,9 @@
 //! `corering cluster discard`: a node gives up some of its replicas, and keeps the others.
 
+use corering_engine::replication::{INDEX_GAP, last_entry};
+use corering_engine::runtime::Host as _;
+use corering_engine::runtime::host::Machine;
+
 use crate::cluster_groups::{expect, text};
 use crate::cluster_membership::{copy_of, restore_from};
 use crate::common::cluster::Cluster;
@@ -41,6 +45,8 @@ fn a_node_gives_up_its_recovery_of_root_and_keeps_the_last_replicas_of_the_data(
 
     alone(&cluster, 1, "root");
     cluster.start(1, &[]);
+    // Otherwise they count as started together, and node 0 would stay.
+    std::thread::sleep(std::time::Duration::from_secs(1));
     let (status, log) = cluster.launch(0, &[]).map_or_else(|it| it, |mut node| (node.wait(), node.log_text()));
     let advice = format!("cluster discard {} --group root", cluster.dir(0).display());
     assert!(status.code() == Some(1) && log.contains(&advice), "{status}: {log}");
@@ -85,7 +91,7 @@ fn newer_entries_of_root_and_of_data_groups_are_kept() {
     let (status, log) = (outdated.wait(), outdated.log_text());
     assert!(status.code() == Some(1) && log.contains("and had newer entries"), "{status}: {log}");
     run(&cluster, 0, "MGET a b");
-    discard(&cluster, 2, "root,0,8192", 0);
+    discard(&cluster, 2, "root,00000,08192", 0);
     assert!(discard(&cluster, 2, "0,8192", 0).contains("has no replica of those groups"));
     (1..3).for_each(|node| cluster.start(node, &[]));
     await_status(&cluster, "1 of 3 voters can fail");
@@ -128,9 +134,12 @@ fn a_follower_of_one_recovery_does_not_mix_with_another() {
         let (change, query) = if group == "root" { ("ACL SETUSER lost", "ACL USERS") } else { ("SET a lost", "GET a") };
         run(&cluster, 2, change);
         until("node 1 follows", || {
-            let log = cluster.nodes[1].as_ref().unwrap().log_text();
-            (log.contains("by a snapshot") || log.contains("joined the cluster"))
-                && std::fs::read_to_string(cluster.dir(1).join("node")).unwrap().contains(r#""origins":[["#)
+            let replica = cluster.dir(1).join(if group == "root" { "" } else { "groups/08192" });
+            let last = Machine::new(&replica, false).ok().and_then(|host| last_entry(&host.fs()).ok()?);
+            let identity = std::fs::read_to_string(cluster.dir(1).join("node")).unwrap();
+            last.is_some_and(|last| last.log_id.index.0 > INDEX_GAP)
+                && identity.contains(r#""origins":[["#)
+                && identity.contains(r#""is_left_behind":false"#)
                 && reply(&cluster, 1, query).is_some_and(|it| it.contains("lost"))
         });
         (1..3).for_each(|node| cluster.stop(node));
@@ -146,6 +155,36 @@ fn a_follower_of_one_recovery_does_not_mix_with_another() {
         await_status(&cluster, "1 of 3 voters can fail");
         for node in 0..3 {
             until("the change is gone", || reply(&cluster, node, query).is_some_and(|it| !it.contains("lost")));
+        }
+    }
+}
+
+#[test]
+fn the_users_of_another_recovery_neither_spread_nor_outlast_the_leaders() {
+    for (kept, given_up) in [(0, 2), (2, 0)] {
+        let mut cluster = two_groups(&[]);
+        (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+        alone(&cluster, given_up, "all");
+        cluster.start(given_up, &[]);
+        for command in ["ACL SETUSER lost", "ACL SETUSER lost on"] {
+            run(&cluster, given_up, command);
+        }
+        cluster.stop(given_up);
+        // As if the others had saved that catalog, and had stopped before their replicas followed.
+        let file = |node| cluster.dir(node).join("node");
+        let read = |node| serde_json::from_slice::<serde_json::Value>(&std::fs::read(file(node)).unwrap()).unwrap();
+        for node in [kept, 1] {
+            let mut identity = read(node);
+            identity["catalog"] = read(given_up)["catalog"].take();
+            std::fs::write(file(node), identity.to_string()).unwrap();
+        }
+        alone(&cluster, kept, "all");
+        cluster.start(kept, &[]);
+        until("the leader's users apply", || reply(&cluster, kept, "ACL USERS").as_deref() == Some("default"));
+        cluster.start(1, &[]);
+        run(&cluster, kept, "ACL SETUSER kept");
+        for node in [1, kept] {
+            until("it has them", || reply(&cluster, node, "ACL USERS").as_deref() == Some("default kept"));
         }
     }
 }

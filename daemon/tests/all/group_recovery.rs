@@ -294,6 +294,8 @@ fn of_two_nodes_that_were_made_the_only_voter_the_later_one_stops() {
         cluster.start(first, &[]);
         let port = cluster.port(first);
         until("it serves", || !Client::connect(port).cmd("MSET a 1 b 1").is_error());
+        // Otherwise they count as started together.
+        std::thread::sleep(std::time::Duration::from_secs(1));
         let (status, log) = cluster.launch(later, &[]).map_or_else(|it| it, |mut node| (node.wait(), node.log_text()));
         assert!(status.code() == Some(1) && log.contains("is its only voter too"), "{status}: {log}");
         expect(&mut Client::connect(port), "MSET a 2 b 2 => OK");

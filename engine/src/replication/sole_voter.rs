@@ -25,7 +25,12 @@ use crate::shard::recover::sync_dir;
 /// More than the group can have used without this replica.
 #[doc(hidden)]
 pub const TERM_GAP: u64 = 1 << 20;
-const INDEX_GAP: u64 = 1 << 40;
+/// The same for log indexes.
+#[doc(hidden)]
+pub const INDEX_GAP: u64 = 1 << 40;
+/// Each node adds its own multiple of this, so that recoveries on different nodes use different indexes.
+#[doc(hidden)]
+pub const NODE_INDEX_GAP: u64 = 1 << 32;
 
 type ChildHost<'a> = &'a dyn Fn(SlotRange) -> Result<Arc<dyn Host>>;
 
@@ -98,7 +103,8 @@ async fn apply_log(
         }
     }
     update_superblock(&fs, |superblock| skip_commits(superblock, &**host))?;
-    let (term, index) = (Term(record.hard_state.term.0 + TERM_GAP), LogIndex(log.last_index().0 + INDEX_GAP));
+    let gap = INDEX_GAP + u64::from(own.node.0) * NODE_INDEX_GAP % INDEX_GAP;
+    let (term, index) = (Term(record.hard_state.term.0 + TERM_GAP), LogIndex(log.last_index().0 + gap));
     let bootstrap = Bootstrap { cluster: record.cluster, id, members, last_included: LogId { term, index } };
     Ok((record, bootstrap))
 }

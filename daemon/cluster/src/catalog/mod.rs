@@ -17,6 +17,7 @@ mod script_digests;
 mod simulation;
 mod snapshot;
 mod store;
+mod versions;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak, mpsc};
@@ -45,9 +46,6 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The leader answers a follower's poll after this time, even without a change.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// `cluster alone` skips many times this number of log entries. The version follows, so that it passes those of
-/// the changes that were lost, which some nodes still have.
-const VERSION_STEP: u64 = 1 << 32;
 
 /// Server state that follows the catalog.
 pub trait Listener: Send + Sync {
@@ -184,8 +182,7 @@ impl Catalog {
     /// Reads the catalog from a new leader's engine, which must not serve any request before.
     pub fn load(&self, client: &Client) -> Result<(), Error> {
         let mut stored = store::load(client, self.cluster_id())?;
-        let floor =
-            self.peers.group.get().map_or(0, |group| group.status().commit_index.0 / VERSION_STEP * VERSION_STEP);
+        let floor = self.peers.group.get().map_or(0, |group| versions::floor(group.status().commit_index.0));
         if (1..floor).contains(&stored.version) {
             (stored.version, stored.rights_version) = (floor, floor);
             // Only a leader of an older release needs this; others compute the same version.
@@ -200,10 +197,24 @@ impl Catalog {
         cluster_id(&self.peers.first_secret)
     }
 
+    /// For a snapshot from the root group's leader, which decides between recoveries.
     fn install(&self, snapshot: Arc<Snapshot>, arrival: Arrival) {
+        self.install_if(snapshot, arrival, |next, before| {
+            next.supersedes(before) || next.version > 0 && !versions::are_comparable(next.version, before.version)
+        });
+    }
+
+    /// For a snapshot from any peer, which may follow a recovery that this node does not accept.
+    fn install_copy(&self, snapshot: Arc<Snapshot>) {
+        self.install_if(snapshot, Arrival::Late, |next, before| {
+            next.supersedes(before) && versions::are_comparable(next.version, before.version)
+        });
+    }
+
+    fn install_if(&self, snapshot: Arc<Snapshot>, arrival: Arrival, replaces: fn(&Snapshot, &Snapshot) -> bool) {
         let listeners = self.listeners.lock();
         let before = self.current();
-        if !snapshot.supersedes(&before) {
+        if !replaces(&snapshot, &before) {
             return;
         }
         let update = Update { snapshot: &snapshot, edits: snapshot::diff(&before.entries, &snapshot.entries), arrival };

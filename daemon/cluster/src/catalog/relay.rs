@@ -18,12 +18,14 @@ use corering_groups::Leader;
 use serde_json::Value;
 
 use super::proposer::LEADER_TIMEOUT;
-use super::{Arrival, POLL_INTERVAL, RETRY_INTERVAL, Snapshot, follower};
+use super::versions::{are_comparable, is_later};
+use super::{POLL_INTERVAL, RETRY_INTERVAL, Snapshot, follower};
 use crate::health;
 use crate::node::Node;
 use crate::node_info::NodeInfo;
 use crate::peers::PeerState;
 use crate::protocol::read_long_message;
+use crate::tls::Fingerprint;
 
 /// The leader's own update usually arrives within this time, and disconnects nobody.
 const COPY_AFTER: Duration = POLL_INTERVAL.saturating_mul(2);
@@ -44,22 +46,34 @@ pub fn known_versions(node: &Node) -> BTreeMap<u16, u64> {
     node.peers.others().into_iter().filter_map(of_peer).chain(own).collect()
 }
 
-pub fn record_versions(node: &Node, versions: &Value) {
+/// Takes the [`known_versions`] of the node with the key `from`.
+pub fn record_versions(node: &Node, from: &Fingerprint, versions: &Value) {
+    let own = node.catalog.version();
     for (number, info) in node.peers.others() {
         if let Some(version) = number.and_then(|number| versions[number.0.to_string()].as_u64()) {
-            node.peers.update_peer(&info.key, |peer| peer.rights_version = peer.rights_version.max(version));
+            node.peers.update_peer(&info.key, |peer| {
+                if are_comparable(version, peer.rights_version) {
+                    peer.rights_version = peer.rights_version.max(version);
+                } else if info.key == *from || are_comparable(version, own) {
+                    peer.rights_version = version;
+                }
+            });
         }
     }
 }
 
-/// Copies the catalog of a node that has newer rights.
+/// Copies the catalog of a node that has newer rights. Fails if they come from a later recovery, which only the
+/// root group's leader may pass on.
 pub fn catch_up(node: &Node, other: &NodeInfo) -> io::Result<()> {
-    let version = node.peers.peer(&other.key).rights_version;
+    let (version, own) = (node.peers.peer(&other.key).rights_version, node.catalog.version());
+    if !are_comparable(version, own) {
+        return if is_later(version, own) { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) };
+    }
     if node.catalog.await_version(version, COPY_AFTER).version < version {
         let _copying = node.catalog.copying.try_lock().ok_or(io::ErrorKind::WouldBlock)?;
         let (mut stream, common) = follower::connect(node, other.clone(), "copy", &node.catalog.current())?;
         let copy = Snapshot::from_json(&read_long_message(&mut stream)?, &common);
-        node.catalog.install(Arc::new(copy.ok_or(io::ErrorKind::InvalidData)?), Arrival::Late);
+        node.catalog.install_copy(Arc::new(copy.ok_or(io::ErrorKind::InvalidData)?));
     }
     Ok(())
 }
@@ -95,7 +109,7 @@ pub async fn catch_up_with_quorum(node: &Arc<Node>, leader: &Leader, executor: &
         }
         if Instant::now() >= deadline {
             let (group, own) = (leader.group, node.catalog.version());
-            let newer = health::nodes_where(node, |peer| peer.rights_version > own);
+            let newer = health::nodes_where(node, |peer| is_later(peer.rights_version, own));
             if !newer.iter().any(|number| voters.contains(&Some(*number))) {
                 return tracing::warn!("group {group} may run by outdated users: its new leader cannot ask a quorum");
             }
@@ -113,12 +127,13 @@ pub fn await_groups(node: &Node) -> Result<(), CommandError> {
     let version = node.catalog.current().rights_version;
     let deadline = Instant::now() + LEADER_TIMEOUT.max(3 * node.failover);
     // An older release confirms nothing, and must not fail every change during an upgrade.
-    let is_behind = |peer: &PeerState| peer.rights_version < version && !peer.omits_links;
+    let lacks_it = |known: u64| known < version || !are_comparable(known, version);
+    let is_behind = |peer: &PeerState| lacks_it(peer.rights_version) && !peer.omits_links;
     let unasked = health::nodes_where(node, |peer| is_behind(&peer) && peer.unreachable.is_none());
     health::check_nodes(node, |number| number.is_some_and(|number| unasked.contains(&number)));
     loop {
         let (view, mut behind) = (node.groups.view(), health::nodes_where(node, |peer| is_behind(&peer)));
-        behind.extend(node.catalog.own_number().filter(|_| own_version(node) < version).map(NodeId));
+        behind.extend(node.catalog.own_number().filter(|_| lacks_it(own_version(node))).map(NodeId));
         let is_enforced = view.slot_map().gaps().next().is_none()
             && view.groups.values().all(|group| {
                 let voters = &group.members.voters;

@@ -45,8 +45,8 @@ impl KeptEntries {
         self.origins.get(&group).filter(|(number, _)| *number == recovery).map(|(_, node)| *node)
     }
 
-    pub fn adopt_origins(&mut self, other: &KeptEntries) {
-        for (group, origin) in &other.origins {
+    pub fn adopt_origins(&mut self, other: &KeptEntries, is_wanted: impl Fn(u16) -> bool) {
+        for (group, origin) in other.origins.iter().filter(|(group, _)| is_wanted(**group)) {
             if self.origins.get(group).is_none_or(|own| own.0 <= origin.0) {
                 self.origins.insert(*group, *origin);
             }

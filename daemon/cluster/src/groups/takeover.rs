@@ -40,6 +40,8 @@ const NAMED_MAX: usize = 64;
 /// How long a group without a leader holds off a recovered replica: a restart and an election.
 const PATIENCE_MIN: Duration = Duration::from_secs(5);
 const PATIENCE_FAILOVERS: u32 = 4;
+/// Of two nodes that start within this time, the one with the lower number counts as first.
+const START_TOLERANCE_MS: u64 = 500;
 /// A running node sends several health checks in this time.
 const NEWER_GROUP_TTL: Duration = Duration::from_secs(5);
 
@@ -101,6 +103,13 @@ impl Takeovers {
 
     pub fn kept_entries(&self) -> KeptEntries {
         self.kept_entries.lock().clone()
+    }
+
+    /// For a joining node.
+    pub fn kept_entries_of_root(&self) -> KeptEntries {
+        let mut kept = self.kept_entries();
+        kept.retain_before(|group| if group == GroupId::ROOT.0 { u64::MAX } else { 0 });
+        kept
     }
 
     /// Must be called regularly.
@@ -217,8 +226,15 @@ impl Takeovers {
         let (twins, own_kept) = (Vec::from_iter(self.current().into_iter().filter(is_twin)), self.kept_entries());
         let is_newer = |own: &Lineage| kept.protects_kept(own.group, own.recoveries, &own_kept);
         let is_outdated = |own: &Lineage| own_kept.protects_kept(own.group, own.recoveries, kept);
-        let is_first = their_running_ms < self.running_ms();
-        let mut staying = twins.iter().filter(|own| is_newer(own) || is_first && !is_outdated(own));
+        // Each side's time is out of date at the other, so both would seem first if they start together.
+        let is_first = |own: &Lineage| {
+            let is_lower = theirs.iter().any(|theirs| theirs.is_twin_of(own) && own.voters < theirs.voters);
+            match is_lower {
+                true => their_running_ms < self.running_ms() + START_TOLERANCE_MS,
+                false => their_running_ms.saturating_add(START_TOLERANCE_MS) < self.running_ms(),
+            }
+        };
+        let mut staying = twins.iter().filter(|own| is_newer(own) || is_first(own) && !is_outdated(own));
         let (own, verdict) = match staying.next() {
             Some(own) => (own, HAS_LEADER),
             None => (twins.first()?, "was recovered twice"),
@@ -307,6 +323,13 @@ fn objection_to_late_twin(node: &Node, theirs: &[Lineage]) -> Option<Refusal> {
     })
 }
 
+/// The groups in which this node's replica follows the node with this key.
+fn groups_led_by(node: &Node, key: &Fingerprint) -> Vec<u16> {
+    let Some(number) = node.peers.node_id_by_key(key) else { return Vec::new() };
+    let is_led = |status| crate::members::leader(&status).is_some_and(|leader| leader.node == number);
+    node.groups.replicas().iter().filter(|it| is_led(it.raft.status())).map(|it| it.group.0).collect()
+}
+
 /// Why this node does not accept the sender of this message, which has this key.
 pub(crate) fn objection(node: &Node, key: &Fingerprint, message: &Value) -> Option<Refusal> {
     let named: Vec<Named> = serde_json::from_value(message["recovered"].clone()).ok()?;
@@ -316,6 +339,9 @@ pub(crate) fn objection(node: &Node, key: &Fingerprint, message: &Value) -> Opti
         return None;
     }
     let (takeovers, mut kept) = (&node.peers.takeovers, KeptEntries::from_json(&message["kept_entries"]));
+    // This node may have met the follower of another recovery before it got its replica.
+    let led = groups_led_by(node, key);
+    takeovers.kept_entries.lock().adopt_origins(&kept, |group| led.contains(&group));
     let objection = objection_to_late_twin(node, &theirs)
         .or_else(|| takeovers.objection_to_twin(&theirs, &kept, message["running_ms"].as_u64()?))
         .or_else(|| takeovers.objection_to_later(key, &theirs));
@@ -328,7 +354,7 @@ pub(crate) fn objection(node: &Node, key: &Fingerprint, message: &Value) -> Opti
         .or(objection);
     if objection.is_none() {
         // Also without a replica, because a later one comes from the recovery that this node accepts now.
-        takeovers.kept_entries.lock().adopt_origins(&kept);
+        takeovers.kept_entries.lock().adopt_origins(&kept, |_| true);
         // This node may come to lead those groups.
         kept.retain_before(|group| takeovers.history.lock().recoveries(group).map_or(0, |_| u64::MAX));
         // The recovered node alone knows whether its permission still holds.
