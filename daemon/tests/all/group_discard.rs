@@ -4,7 +4,7 @@ use corering_engine::replication::{INDEX_GAP, last_entry};
 use corering_engine::runtime::Host as _;
 use corering_engine::runtime::host::Machine;
 
-use crate::cluster_groups::{expect, text};
+use crate::cluster_groups::{admin, expect, text};
 use crate::cluster_membership::{copy_of, restore_from};
 use crate::common::cluster::Cluster;
 use crate::common::{Client, corering, until};
@@ -207,6 +207,30 @@ fn a_recovery_is_given_up_for_nodes_that_it_has_removed() {
     cluster.start(0, &[]);
     await_status(&cluster, "1 of 3 voters can fail");
     expect(&mut Client::connect(cluster.port(0)), "MGET a b => 1 1\nACL USERS => default kept");
+}
+
+#[test]
+fn a_group_that_has_split_from_a_recovered_one_is_given_up_with_it() {
+    let mut cluster = two_groups(&[]);
+    // Slot 15495 is in the upper half of group 8192.
+    run(&cluster, 0, "SET a old");
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    alone(&cluster, 0, "all");
+    cluster.start(0, &[]);
+    for node in ["1", "2"] {
+        until("it is removed", || cluster.run(&["cluster", "remove", node]).is_ok());
+    }
+    admin(&cluster, &["split", "8192"]);
+    cluster.stop(0);
+    (1..3).for_each(|node| cluster.start(node, &[]));
+    for command in ["MSET a new b new", "ACL SETUSER kept"] {
+        run(&cluster, 1, command);
+    }
+    let said = discard(&cluster, 0, "root,0,8192", 0);
+    assert!(said.contains("groups 12288, 0, 8192, root"), "{said}");
+    cluster.start(0, &[]);
+    await_status(&cluster, "1 of 3 voters can fail");
+    expect(&mut Client::connect(cluster.port(0)), "GET a => new");
 }
 
 #[test]

@@ -4,8 +4,8 @@
 //! that the leader's recovery has left out are lost only on request.
 //! Crash leaves: some of the replicas, or a directory without `member`, which the node rebuilds.
 
-use corering_engine::raft::Term;
 use corering_engine::raft::store::RaftStore;
+use corering_engine::raft::{Member, Term};
 use corering_engine::replication::last_entry;
 use corering_engine::runtime::Host;
 use corering_exec::exit::{self, Failure};
@@ -14,11 +14,12 @@ use serde_json::Value;
 
 use super::kept_entries::{KeptEntries, recoveries};
 use super::recovery::{group_directories, host_of, lock_grown_node, named_groups};
-use super::survey::{ask_nodes, stored_peers};
+use super::survey::{ask_nodes, stored_members, stored_peers};
 use crate::identity::NodeIdentity;
 use crate::node_dir::NodeDir;
 
-/// Deletes the named replicas of data groups. That of the root group is replaced at the next start.
+/// Deletes the named replicas of data groups, and those that have split from them. That of the root group is
+/// replaced at the next start.
 pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<Vec<GroupId>, Failure> {
     let (mut lock, mut identity) = lock_grown_node(dir)?;
     let stored = Vec::from_iter(group_directories(dir)?.into_iter().chain([GroupId::ROOT]));
@@ -28,14 +29,25 @@ pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<Vec
     let is_only_elsewhere = |name: &str| {
         stored.iter().all(|group| group.to_string() != name) && replies.iter().any(|reply| reply[name]["term"].is_u64())
     };
-    let names = Vec::from_iter(names.iter().copied().filter(|name| !is_only_elsewhere(name)));
-    let (groups, root) = (named_groups(dir, &names, &stored)?, dir.host()?);
+    let own_names = Vec::from_iter(names.iter().copied().filter(|name| !is_only_elsewhere(name)));
+    let (mut groups, root) = (named_groups(dir, &own_names, &stored)?, dir.host()?);
+    let mut split_off = Vec::new();
+    for group in group_directories(dir)? {
+        let host = host_of(&root, group)?;
+        let term = RaftStore::peek_record(&host.fs()).ok().map(|record| record.hard_state.term);
+        if is_split_off(group, term.zip(stored_members(&*host).ok()), names, &replies) {
+            split_off.push(group);
+        }
+    }
+    groups.retain(|group| !split_off.contains(group));
     for group in &groups {
         if let Some(objection) = objection(*group, &*host_of(&root, *group)?, &identity, &replies, discard_newer) {
             let message = format!("refusing to discard the replica of group {group}: {objection}. Nothing was changed");
             return Err(Failure::new(exit::IN_USE, message));
         }
     }
+    // These come first: after a crash, the node must not start with them alone.
+    groups.splice(..0, split_off);
     for group in &groups {
         if group.is_root() {
             (identity.needs_rebuild, identity.is_root_discarded) = (true, true);
@@ -45,6 +57,25 @@ pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<Vec
         }
     }
     Ok(groups)
+}
+
+/// Whether the group has split from a named one on this side only. It would take its slots from the running groups.
+/// `own` describes this node's replica, unless that is damaged.
+fn is_split_off(group: GroupId, own: Option<(Term, Vec<Member>)>, names: &[&str], replies: &[Value]) -> bool {
+    let led = |name: String| replies.iter().map(move |reply| &reply[&name]).filter(|it| it["leader"].is_u64());
+    let parents = Vec::from_iter(names.iter().filter_map(|name| name.parse().ok()).filter(|parent| *parent < group.0));
+    // A follower may have yet to apply a split.
+    let end_of = |parent: &u16| led(parent.to_string()).filter_map(|it| it["slots_end"].as_u64()).min();
+    if parents.iter().filter_map(end_of).any(|end| end > u64::from(group.0)) {
+        return true;
+    }
+    // Both sides may have made the same split, with different replicas.
+    let Some((term, members)) = own else { return false };
+    let voters = Vec::from_iter(led(group.to_string()).filter_map(|it| it["voters"].as_array()).flatten());
+    !parents.is_empty()
+        && recoveries(term) == 0
+        && !voters.is_empty()
+        && members.iter().all(|member| voters.iter().all(|voter| **voter != member.id.0))
 }
 
 fn objection(
@@ -79,5 +110,37 @@ fn objection(
         )
     } else {
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_engine::raft::ReplicaId;
+    use corering_engine::replication::TERM_GAP;
+    use corering_engine::runtime::peers::NodeId;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_group_that_the_running_nodes_lack_has_split_off() {
+        let parent = |end: u16| json!({ "0": { "leader": 1, "slots_end": end } });
+        let child = |voter: u64| json!({ "4096": { "leader": voter, "voters": [voter] } });
+        for (case, term, named, replies, expected) in [
+            ("only here", 2, "0", vec![parent(8192)], true),
+            ("its parent stays", 2, "root", vec![parent(8192)], false),
+            ("a follower lags", 2, "0", vec![parent(8192), parent(4096)], false),
+            ("the last replica", 2, "0", vec![parent(4096)], false),
+            ("the same group", 2, "0", vec![parent(4096), child(7)], false),
+            ("on both sides", 2, "0", vec![parent(4096), child(8)], true),
+            ("recovered itself", TERM_GAP, "0", vec![parent(4096), child(8)], false),
+        ] {
+            let own = Member { id: ReplicaId(7), node: NodeId(0), is_voter: true, metadata: [].into() };
+            assert_eq!(
+                is_split_off(GroupId(4096), Some((Term(term), vec![own])), &[named], &replies),
+                expected,
+                "{case}"
+            );
+        }
     }
 }

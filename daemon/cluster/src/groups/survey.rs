@@ -41,6 +41,7 @@ pub(crate) fn answer(node: &Node) -> Value {
             "id": replica.raft.quarantine_cause().is_none().then_some(status.id.0),
             "voters": voters,
             "term": status.term.0,
+            "slots_end": replica.slots().map(|slots| slots.end()),
             "leader": status.leader.map(|leader| leader.0),
             "last": replica.last_logged().ok().flatten().map(|last| [last.term.0, last.index.0]),
         })
