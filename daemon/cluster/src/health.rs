@@ -317,11 +317,12 @@ fn await_probe(has_result: impl Fn() -> bool) -> bool {
 }
 
 /// A leader of an older release records no removals. So a confirmed leader also checks its member
-/// list.
+/// list, unless the node may have joined another recovery of the root group.
 fn was_removed(node: &Node, key: &Fingerprint, request: &Value) -> bool {
     let peers = &node.peers;
     peers.removals().contains(key)
         || peers.node_id_by_key(key).is_none()
+            && !takeover::follows_other_root(node, request)
             && has_valid_proof(&request["proofs"], &peers.first_secret, [key, &peers.tls.fingerprint])
             && members::await_committed(&node.root_group).is_ok_and(|status| !members::has_key(&status, key))
 }

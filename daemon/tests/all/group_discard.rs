@@ -9,7 +9,7 @@ use crate::cluster_membership::{copy_of, restore_from};
 use crate::common::cluster::Cluster;
 use crate::common::{Client, corering, until};
 use crate::group_failures::two_groups;
-use crate::group_operations::{await_status, tool};
+use crate::group_operations::{await_status, join, tool};
 
 fn alone(cluster: &Cluster, node: usize, groups: &str) {
     tool(0, &["cluster", "alone", "--group", groups, "--discard-newer"], &[&cluster.dir(node)]);
@@ -231,6 +231,26 @@ fn a_group_that_has_split_from_a_recovered_one_is_given_up_with_it() {
     cluster.start(0, &[]);
     await_status(&cluster, "1 of 3 voters can fail");
     expect(&mut Client::connect(cluster.port(0)), "GET a => new");
+}
+
+#[test]
+fn a_node_that_has_joined_a_recovery_is_not_removed_when_the_old_quorum_returns() {
+    let mut cluster = two_groups(&[]);
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    alone(&cluster, 0, "all");
+    cluster.start(0, &[]);
+    run(&cluster, 0, "MSET a 1 b 1");
+    join(&mut cluster, 3, &[]);
+    until("node 3 follows", || cluster.lag(3) == Some(0));
+    [3, 0].into_iter().for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    (1..3).for_each(|node| cluster.start(node, &[]));
+    run(&cluster, 1, "ACL SETUSER old");
+
+    let (status, log) = cluster.launch(3, &[]).map_or_else(|it| it, |mut node| (node.wait(), node.log_text()));
+    assert!(status.code() == Some(1) && log.contains("has not lost its quorum"), "{status}: {log}");
+    (1..3).for_each(|node| cluster.stop(node));
+    [0, 3].into_iter().for_each(|node| cluster.start(node, &[]));
+    until("it serves again", || reply(&cluster, 3, "MGET a b").as_deref() == Some("1 1"));
 }
 
 #[test]

@@ -148,13 +148,42 @@ impl Survey {
             let cause = reply.as_ref().err().filter(|_| members.contains(node))?;
             Some(format!("node {node} is running, but does not describe its replica ({cause}); stop it first"))
         };
-        replicas.iter().find_map(of_replica).or_else(|| self.0.iter().find_map(of_silent))
+        let of_slots = || {
+            let owner = self.owner_of(group)?;
+            Some(format!(
+                "its slots belong to group {owner}, which has a leader, so it has split from a recovery that was given up; \
+                 run `corering cluster discard DIR --group {owner}` here"
+            ))
+        };
+        replicas.iter().find_map(of_replica).or_else(of_slots).or_else(|| self.0.iter().find_map(of_silent))
+    }
+
+    /// Another data group whose running leader has this group's first slot.
+    fn owner_of(&self, group: GroupId) -> Option<&str> {
+        let mut replicas = self.0.iter().filter_map(|(_, reply)| reply.as_ref().ok()?.as_object()).flatten();
+        let owner = replicas.find(|(name, replica)| {
+            name.parse().is_ok_and(|start: u16| start < group.0)
+                && replica["id"].is_u64()
+                && replica["leader"] == replica["id"]
+                && replica["slots_end"].as_u64() > Some(group.0.into())
+        });
+        owner.map(|(name, _)| name.as_str())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_group_is_not_recovered_within_the_slots_of_a_running_leader() {
+        // A follower may have yet to apply the split.
+        for (id, slots_end, is_refused) in [(10, 8192, true), (10, 4096, false), (11, 8192, false)] {
+            let reply = json!({ "0": { "id": id, "leader": 10, "slots_end": slots_end } });
+            let objection = Survey(vec![(NodeId(1), Ok(reply))]).objection(GroupId(4096), &[], None);
+            assert_eq!(objection.is_some(), is_refused, "{id}, {slots_end}");
+        }
+    }
 
     #[test]
     fn only_the_newest_replica_of_a_group_without_a_quorum_may_overwrite_the_others() {

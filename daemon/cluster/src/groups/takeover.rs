@@ -323,6 +323,17 @@ fn objection_to_late_twin(node: &Node, theirs: &[Lineage]) -> Option<Refusal> {
     })
 }
 
+/// Whether the sender of this message follows a recovery of the root group that this node does not.
+pub(crate) fn follows_other_root(node: &Node, message: &Value) -> bool {
+    let named: Vec<Named> = serde_json::from_value(message["recovered"].clone()).unwrap_or_default();
+    let Some(&(root, theirs, ..)) = named.iter().find(|it| it.0 == GroupId::ROOT.0) else { return false };
+    let origin = |kept: KeptEntries| kept.origin(root, theirs);
+    let own = recoveries(node.term());
+    theirs > own
+        || theirs == own
+            && origin(KeptEntries::from_json(&message["kept_entries"])) != origin(node.peers.takeovers.kept_entries())
+}
+
 /// The groups in which this node's replica follows the node with this key.
 fn groups_led_by(node: &Node, key: &Fingerprint) -> Vec<u16> {
     let Some(number) = node.peers.node_id_by_key(key) else { return Vec::new() };
