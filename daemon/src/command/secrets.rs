@@ -51,7 +51,14 @@ pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize
             (1..request.len()).filter(|at| credentials.binary_search(at).is_ok() || !is_plain(*at)).collect()
         }
         "migrate" => after(&[("auth", 1), ("auth2", 1), ("auth2", 2)]),
-        "config|set" => after(&config::SECRET_SETTINGS.map(|name| (name, 1))),
+        "config|set" => {
+            // An unknown name may be a misspelt secret one.
+            let secrets: Vec<_> = after(&config::SECRET_SETTINGS.map(|name| (name, 1)));
+            let is_unknown = |at: usize| config::find_parameter(&String::from_utf8_lossy(request.arg(at))).is_none();
+            (2..request.len())
+                .filter(|at| secrets.binary_search(at).is_ok() || at % 2 == 1 && is_unknown(at - 1))
+                .collect()
+        }
         // Redis's tools send these in subcommands that are refused here.
         "sentinel" => after(&[("auth-pass", 1), ("sentinel-pass", 1)]),
         name if name.starts_with("session.") => (1..request.len()).filter(|at| *at == 2 || is_misplaced(*at)).collect(),
@@ -112,6 +119,7 @@ mod tests {
         assert_eq!(hidden("ACL SETUSER ada >pw on"), [2, 3, 4]);
         assert_eq!(hidden("CONFIG SET timeout 1 MASTERAUTH pw requirepass pw"), [5, 7]);
         assert_eq!(hidden("CONFIG SET primaryauth pw"), [3]);
+        assert_eq!(hidden("CONFIG SET requirepas pw TIMEOUT 1"), [3]);
         assert_eq!(hidden("CONFIG SET join host:1/secret"), [3]);
         assert_eq!(hidden("MIGRATE host 1 key 0 10 AUTH2 user pw"), [7, 8]);
         assert_eq!(hidden("SESSION.USE 00ff secret"), [2]);
