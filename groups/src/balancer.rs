@@ -294,7 +294,7 @@ fn stays_in_force(
     is_recent: bool,
     is_up: impl Fn(&NodeId) -> bool,
 ) -> bool {
-    let GroupView { slots, leader, members, .. } = &view.groups[&order.group()];
+    let Some(GroupView { slots, leader, members, .. }) = view.groups.get(&order.group()) else { return false };
     match order {
         Order::Split(ordered) => {
             *slots == ordered

@@ -25,6 +25,7 @@ use futures_lite::future::or;
 
 use crate::calls::CallResult;
 use crate::frames::{Call, GroupTransport};
+use crate::node::SILENT_AFTER;
 use crate::report::{ReplicaReport, TransferReport};
 use crate::{CallError, Ended, Environment, GroupId, Groups, LocalReplica};
 
@@ -299,7 +300,7 @@ impl Groups {
         });
         self.env.start_raft(&*self.root.host, main)?;
         self.update_hosted(group, |hosted| hosted.replica = Some(Arc::clone(&local)));
-        let ended = or(self.replicate(&local, executor), self.stop_when_removed(&local, &**executor)).await;
+        let ended = or(self.replicate(&local, executor), self.watch_membership(&local, &**executor)).await;
         // The successor in a leadership transfer may need the last entries, and a vote.
         let deadline_ns = self.now_ns() + self.failover_ns();
         while self.now_ns() < deadline_ns
@@ -326,10 +327,23 @@ impl Groups {
         self.follow_and_lead(local, executor, &|| Box::pin(open())).await
     }
 
-    /// A removed replica gets no more entries, so it may never learn of its removal from the log.
-    async fn stop_when_removed<T>(&self, local: &LocalReplica, executor: &dyn Executor) -> T {
+    /// Stops a removed replica, which gets no more entries and so may never learn of that from the log.
+    /// Fails if its slots belong to another group: it would take them whenever that has no leader.
+    async fn watch_membership<T>(&self, local: &LocalReplica, executor: &dyn Executor) -> Result<T> {
+        let mut owned_rounds = 0;
         loop {
             executor.sleep(self.config.raft.failover).await;
+            let owner = self.view.lock().owner_of(local.group);
+            owned_rounds = owner.map_or(0, |_| owned_rounds + 1);
+            // A leader from before an ordinary split has resigned or fallen silent by then.
+            if let Some(owner) = owner.filter(|_| owned_rounds > 2 * SILENT_AFTER) {
+                return Err(Error::invalid(format!(
+                    "group {} has split from a recovery of group {owner}, whose earlier quorum works and has its slots. Run \
+                     `corering cluster discard {} --group {owner}`, and start this node again",
+                    local.group,
+                    self.root.host.fs().root().display()
+                )));
+            }
             let own = self.own_node();
             let is_listed = self
                 .view

@@ -29,7 +29,7 @@ use crate::stream::Streams;
 use crate::{GroupId, Leader, LocalReplica, SlotMap, View};
 
 /// A node counts as silent after this many failover timeouts without a report. It sends two in each.
-const SILENT_AFTER: u64 = 4;
+pub(crate) const SILENT_AFTER: u64 = 4;
 
 #[derive(Clone, Debug)]
 pub struct Config {

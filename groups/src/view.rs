@@ -1,7 +1,7 @@
 //! One node's picture of the cluster, assembled from reports. No I/O.
 //!
 //! Guards: a group's range never grows and its term never falls, in whatever order reports arrive. Only
-//! the jump in terms of a recovered replica is forgotten, once no running node shares it.
+//! the terms and splits of a recovery are forgotten, once no running node shares them.
 
 use std::collections::BTreeMap;
 
@@ -33,6 +33,13 @@ pub struct GroupView {
     pub table_bytes: u64,
 }
 
+impl GroupView {
+    /// Whether it has a leader and was never recovered, so that it cannot have missed a split.
+    fn has_original_leader(&self) -> bool {
+        self.leader.is_some() && self.term.0 < TERM_GAP
+    }
+}
+
 impl View {
     pub(crate) fn record(&mut self, from: NodeId, report: NodeReport, now_ns: u64) {
         if self.nodes.get(&from).is_some_and(|(last, _)| last.run == report.run && last.sequence >= report.sequence) {
@@ -57,17 +64,33 @@ impl View {
         self.nodes.insert(from, (report, now_ns));
     }
 
-    /// A node that has come from `corering cluster alone` stops if it meets the group's leader, whose
-    /// reports must then count again.
+    /// A recovery from a lost quorum may be given up. The reports of the group's other replicas must then count again.
     pub(crate) fn forget_silent(&mut self, silent: &[NodeId]) {
         silent.iter().for_each(|node| self.forget_leader(*node));
-        let has_jumped = |group: &GroupView| group.leader.is_none() && group.term.0 >= TERM_GAP;
-        for (id, group) in self.groups.iter_mut().filter(|(_, group)| has_jumped(group)) {
-            let running = self.nodes.iter().filter(|(node, _)| !silent.contains(node));
-            let replicas = running.flat_map(|(_, (report, _))| &report.replicas);
-            let latest = replicas.filter(|it| GroupId::of(it.slots) == *id).map(|it| it.term).max();
-            group.term = latest.filter(|term| term.0 + TERM_GAP / 2 < group.term.0).unwrap_or(group.term);
+        let reports = self.nodes.iter().filter(|(node, _)| !silent.contains(node)).map(|(_, (report, _))| report);
+        let running = |id| reports.clone().flat_map(|it| &it.replicas).filter(move |it| GroupId::of(it.slots) == id);
+        let mut regained = Vec::new();
+        for (id, group) in self.groups.iter_mut().filter(|(_, it)| it.leader.is_none() && it.term.0 >= TERM_GAP) {
+            let Some(term) = running(*id).map(|it| it.term).max() else { continue };
+            if term.0 + TERM_GAP / 2 < group.term.0 || running(*id).any(|it| it.leads.is_some()) {
+                let slots = running(*id).map(|it| it.slots).min_by_key(|slots| slots.end()).unwrap_or(group.slots);
+                regained.push(group.slots.end()..slots.end());
+                (group.term, group.slots) = (term, slots);
+            }
         }
+        let is_given_up =
+            |id: &GroupId| self.owner_of(*id).is_some() || regained.iter().any(|slots| slots.contains(&id.0));
+        let gone = self.groups.keys().copied().filter(|id| is_given_up(id) && running(*id).next().is_none());
+        for id in Vec::from_iter(gone) {
+            self.groups.remove(&id);
+        }
+    }
+
+    /// Another group that was never recovered, and whose leader has this one's first slot. If that lasts, this
+    /// one has split from a recovery of that group.
+    pub(crate) fn owner_of(&self, group: GroupId) -> Option<GroupId> {
+        let owner = self.groups.range(..group).find(|(_, it)| it.slots.contains(group.0) && it.has_original_leader());
+        owner.map(|(id, _)| *id)
     }
 
     fn forget_leader(&mut self, node: NodeId) {
@@ -75,7 +98,14 @@ impl View {
     }
 
     pub fn slot_map(&self) -> SlotMap {
-        SlotMap::new(self.groups.values().map(|group| group.slots).collect())
+        let (mut ranges, mut owned_below) = (Vec::new(), 0);
+        for group in self.groups.values() {
+            if group.slots.start() >= owned_below {
+                ranges.push(group.slots);
+                owned_below = if group.has_original_leader() { group.slots.end() } else { 0 };
+            }
+        }
+        SlotMap::new(ranges)
     }
 
     /// Whether the node has a replica with exactly these slots, and without foreign keys.
@@ -109,8 +139,12 @@ mod tests {
     use super::*;
 
     fn report(view: &mut View, node: u16, term: u64, leads: bool) {
+        report_slots(view, node, SlotRange::ALL, term, leads);
+    }
+
+    fn report_slots(view: &mut View, node: u16, slots: SlotRange, term: u64, leads: bool) {
         let replica = ReplicaReport {
-            slots: SlotRange::ALL,
+            slots,
             term: Term(term),
             is_established: true,
             is_pure: true,
@@ -121,6 +155,29 @@ mod tests {
         };
         let sequence = view.nodes.get(&NodeId(node)).map_or(0, |(last, _)| last.sequence + 1);
         view.record(NodeId(node), NodeReport { sequence, replicas: vec![replica], ..NodeReport::default() }, 0);
+    }
+
+    #[test]
+    fn the_split_of_a_recovery_is_forgotten_with_it() {
+        let [lower, upper] = SlotRange::ALL.halves().unwrap();
+        for (case, kept_term, silent, expected) in [
+            ("the old quorum returns", 3, &[1, 2][..], &[SlotRange::ALL][..]),
+            ("another recovery is kept", TERM_GAP + 2, &[1, 2], &[SlotRange::ALL]),
+            ("the child still runs", 3, &[1], &[SlotRange::ALL]),
+            ("the kept recovery may have missed the split", TERM_GAP + 2, &[1], &[lower, upper]),
+            ("both sides run", 3, &[], &[lower, upper]),
+        ] {
+            let mut view = View::default();
+            report_slots(&mut view, 1, lower, TERM_GAP + 3, true);
+            report_slots(&mut view, 2, upper, 2, true);
+            for _ in 0..2 {
+                report(&mut view, 0, kept_term, true);
+                view.forget_silent(&Vec::from_iter(silent.iter().copied().map(NodeId)));
+            }
+            assert_eq!(view.slot_map().ranges(), expected, "{case}");
+            assert_eq!(view.groups.contains_key(&GroupId::of(upper)), !silent.contains(&2), "{case}");
+            assert_eq!(view.groups[&GroupId(0)].leader, Some(NodeId(silent.is_empty().into())), "{case}");
+        }
     }
 
     #[test]
