@@ -19,6 +19,26 @@ fn discard(cluster: &Cluster, node: usize, groups: &str, status: i32) -> String 
     tool(status, &["cluster", "discard", "--group", groups], &[&cluster.dir(node)])
 }
 
+/// Node 0 runs a recovery of all groups, and the others are stopped.
+fn recover_node_0(cluster: &mut Cluster) {
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    alone(cluster, 0, "all");
+    cluster.start(0, &[]);
+}
+
+fn remove_the_others(cluster: &Cluster) {
+    for node in ["1", "2"] {
+        until("it is removed", || cluster.run(&["cluster", "remove", node]).is_ok());
+    }
+}
+
+/// The log of a node that exits with status 1, at its start or later.
+fn log_of_failure(cluster: &mut Cluster, node: usize) -> String {
+    let (status, log) = cluster.launch(node, &[]).map_or_else(|it| it, |mut node| (node.wait(), node.log_text()));
+    assert_eq!(status.code(), Some(1), "{log}");
+    log
+}
+
 fn reply(cluster: &Cluster, node: usize, command: &str) -> Option<String> {
     let words = Vec::from_iter(command.split(' '));
     let reply = Client::try_connect(cluster.port(node)).and_then(|mut client| client.try_call(&words));
@@ -32,9 +52,7 @@ fn run(cluster: &Cluster, node: usize, command: &str) {
 #[test]
 fn a_node_gives_up_its_recovery_of_root_and_keeps_the_last_replicas_of_the_data() {
     let mut cluster = two_groups(&[]);
-    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
-    alone(&cluster, 0, "all");
-    cluster.start(0, &[]);
+    recover_node_0(&mut cluster);
     // Its catalog gets the higher version, and neither that nor the removal may spread later.
     for command in ["MSET a last b last", "ACL SETUSER lost", "ACL SETUSER lost on", "ACL SETUSER lost +get"] {
         run(&cluster, 0, command);
@@ -47,9 +65,9 @@ fn a_node_gives_up_its_recovery_of_root_and_keeps_the_last_replicas_of_the_data(
     cluster.start(1, &[]);
     // Otherwise they count as started together, and node 0 would stay.
     std::thread::sleep(std::time::Duration::from_secs(1));
-    let (status, log) = cluster.launch(0, &[]).map_or_else(|it| it, |mut node| (node.wait(), node.log_text()));
+    let log = log_of_failure(&mut cluster, 0);
     let advice = format!("cluster discard {} --group root", cluster.dir(0).display());
-    assert!(status.code() == Some(1) && log.contains(&advice), "{status}: {log}");
+    assert!(log.contains(&advice), "{log}");
     assert!(discard(&cluster, 0, "root,8192", 5).contains("group 8192"));
     assert!(discard(&cluster, 0, "7", 1).contains("only of: 0, 8192, root"));
     discard(&cluster, 0, "root", 0);
@@ -192,12 +210,8 @@ fn the_users_of_another_recovery_neither_spread_nor_outlast_the_leaders() {
 #[test]
 fn a_recovery_is_given_up_for_nodes_that_it_has_removed() {
     let mut cluster = two_groups(&[]);
-    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
-    alone(&cluster, 0, "all");
-    cluster.start(0, &[]);
-    for node in ["1", "2"] {
-        until("it is removed", || cluster.run(&["cluster", "remove", node]).is_ok());
-    }
+    recover_node_0(&mut cluster);
+    remove_the_others(&cluster);
     cluster.stop(0);
     (1..3).for_each(|node| cluster.start(node, &[]));
     for command in ["MSET a 1 b 1", "ACL SETUSER kept"] {
@@ -214,12 +228,8 @@ fn a_group_that_has_split_from_a_recovered_one_is_given_up_with_it() {
     let mut cluster = two_groups(&[]);
     // Slot 15495 is in the upper half of group 8192.
     run(&cluster, 0, "SET a old");
-    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
-    alone(&cluster, 0, "all");
-    cluster.start(0, &[]);
-    for node in ["1", "2"] {
-        until("it is removed", || cluster.run(&["cluster", "remove", node]).is_ok());
-    }
+    recover_node_0(&mut cluster);
+    remove_the_others(&cluster);
     admin(&cluster, &["split", "8192"]);
     cluster.stop(0);
     (1..3).for_each(|node| cluster.start(node, &[]));
@@ -234,11 +244,65 @@ fn a_group_that_has_split_from_a_recovered_one_is_given_up_with_it() {
 }
 
 #[test]
+fn a_group_that_is_left_of_a_recovery_stops_its_node_and_takes_no_slots() {
+    let mut cluster = two_groups(&[]);
+    recover_node_0(&mut cluster);
+    remove_the_others(&cluster);
+    admin(&cluster, &["split", "8192"]);
+    run(&cluster, 0, "SET a given-up");
+    cluster.stop(0);
+    let child = cluster.dir(0).join("groups/12288");
+    let kept = cluster.dir(0).with_extension("child");
+    std::fs::rename(&child, &kept).unwrap();
+    (1..3).for_each(|node| cluster.start(node, &[]));
+    for command in ["MSET a new b new", "ACL SETUSER kept"] {
+        run(&cluster, 1, command);
+    }
+    discard(&cluster, 0, "root,0,8192", 0);
+    // As on a node that has only this half.
+    std::fs::rename(&kept, &child).unwrap();
+    cluster.start(0, &[]);
+    until("it stops", || {
+        let value = reply(&cluster, 1, "GET a");
+        assert!(value.as_deref().is_none_or(|value| value == "new"), "{value:?}");
+        cluster.logs().contains("has split from a recovery of group 8192")
+    });
+    assert_eq!(cluster.nodes[0].take().unwrap().wait().code(), Some(1));
+    assert!(discard(&cluster, 0, "8192", 0).contains("12288"));
+    cluster.start(0, &[]);
+    await_status(&cluster, "1 of 3 voters can fail");
+    (0..3).for_each(|node| expect(&mut Client::connect(cluster.port(node)), "GET a => new"));
+}
+
+#[test]
+fn a_group_whose_split_a_recovery_has_missed_is_discarded_only_on_request() {
+    let mut cluster = two_groups(&[]);
+    cluster.stop(2);
+    copy_of(&cluster.dir(2));
+    cluster.start(2, &[]);
+    admin(&cluster, &["split", "8192"]);
+    run(&cluster, 0, "SET a new");
+    await_status(&cluster, "1 of 3 voters can fail");
+    (0..3).for_each(|node| cluster.stop(node));
+    restore_from(&cluster.dir(2).with_extension("copy"), &cluster.dir(2));
+    tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(2)]);
+    cluster.start(2, &[]);
+    run(&cluster, 2, "MGET a b");
+
+    assert!(discard(&cluster, 0, "8192", 5).contains("it has newer entries"));
+    std::fs::remove_dir_all(cluster.dir(0).join("groups/08192")).unwrap();
+    assert!(discard(&cluster, 0, "8192", 5).contains("lacks this split"));
+    assert!(tool(5, &["cluster", "alone", "--group", "12288"], &[&cluster.dir(0)]).contains("lacks this split"));
+    assert!(cluster.dir(0).join("groups/12288/member").exists());
+    assert!(
+        tool(0, &["cluster", "discard", "--group", "8192", "--discard-newer"], &[&cluster.dir(0)]).contains("12288")
+    );
+}
+
+#[test]
 fn a_node_that_has_joined_a_recovery_is_not_removed_when_the_old_quorum_returns() {
     let mut cluster = two_groups(&[]);
-    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
-    alone(&cluster, 0, "all");
-    cluster.start(0, &[]);
+    recover_node_0(&mut cluster);
     run(&cluster, 0, "MSET a 1 b 1");
     join(&mut cluster, 3, &[]);
     until("node 3 follows", || cluster.lag(3) == Some(0));
@@ -246,8 +310,8 @@ fn a_node_that_has_joined_a_recovery_is_not_removed_when_the_old_quorum_returns(
     (1..3).for_each(|node| cluster.start(node, &[]));
     run(&cluster, 1, "ACL SETUSER old");
 
-    let (status, log) = cluster.launch(3, &[]).map_or_else(|it| it, |mut node| (node.wait(), node.log_text()));
-    assert!(status.code() == Some(1) && log.contains("has not lost its quorum"), "{status}: {log}");
+    let log = log_of_failure(&mut cluster, 3);
+    assert!(log.contains("has not lost its quorum"), "{log}");
     (1..3).for_each(|node| cluster.stop(node));
     [0, 3].into_iter().for_each(|node| cluster.start(node, &[]));
     until("it serves again", || reply(&cluster, 3, "MGET a b").as_deref() == Some("1 1"));

@@ -1,12 +1,12 @@
 //! `corering cluster discard`: gives up some replicas of a stopped node, and keeps its others.
 //!
 //! Guards: each group has another leader, as a running node says, so no last replica is lost. Entries
-//! that the leader's recovery has left out are lost only on request.
+//! and splits that the leader's recovery has left out are lost only on request.
 //! Crash leaves: some of the replicas, or a directory without `member`, which the node rebuilds.
 
 use corering_engine::raft::store::RaftStore;
 use corering_engine::raft::{Member, Term};
-use corering_engine::replication::last_entry;
+use corering_engine::replication::{last_entry, stored_slots};
 use corering_engine::runtime::Host;
 use corering_exec::exit::{self, Failure};
 use corering_groups::{GroupId, delete_replica};
@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::kept_entries::{KeptEntries, recoveries};
 use super::recovery::{group_directories, host_of, lock_grown_node, named_groups};
-use super::survey::{ask_nodes, stored_members, stored_peers};
+use super::survey::{ask_nodes, describe_missed_split, is_recovered, owner_of, stored_members, stored_peers};
 use crate::identity::NodeIdentity;
 use crate::node_dir::NodeDir;
 
@@ -22,7 +22,8 @@ use crate::node_dir::NodeDir;
 /// replaced at the next start.
 pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<Vec<GroupId>, Failure> {
     let (mut lock, mut identity) = lock_grown_node(dir)?;
-    let stored = Vec::from_iter(group_directories(dir)?.into_iter().chain([GroupId::ROOT]));
+    let (root, directories) = (dir.host()?, group_directories(dir)?);
+    let stored = Vec::from_iter(directories.iter().copied().chain([GroupId::ROOT]));
     identity.add_peers(stored_peers(dir, &identity)?.1);
     let replies = Vec::from_iter(ask_nodes(&identity, &identity.peers)?.into_iter().flatten().flatten());
     // One list of groups then serves all nodes, and a repetition.
@@ -30,20 +31,28 @@ pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<Vec
         stored.iter().all(|group| group.to_string() != name) && replies.iter().any(|reply| reply[name]["term"].is_u64())
     };
     let own_names = Vec::from_iter(names.iter().copied().filter(|name| !is_only_elsewhere(name)));
-    let (mut groups, root) = (named_groups(dir, &own_names, &stored)?, dir.host()?);
+    let mut groups = named_groups(dir, &own_names, &stored)?;
+    let refusal = |group: GroupId, objection: &str| {
+        let message = format!("refusing to discard the replica of group {group}: {objection}. Nothing was changed");
+        Failure::new(exit::IN_USE, message)
+    };
     let mut split_off = Vec::new();
-    for group in group_directories(dir)? {
+    for &group in &directories {
         let host = host_of(&root, group)?;
         let term = RaftStore::peek_record(&host.fs()).ok().map(|record| record.hard_state.term);
-        if is_split_off(group, term.zip(stored_members(&*host).ok()), names, &replies) {
-            split_off.push(group);
+        let Some(parent) = split_from(group, term.zip(stored_members(&*host).ok()), names, &replies) else { continue };
+        // If the parent's replica here has made the split, its entries decide below.
+        let has_made_split = directories.contains(&parent)
+            && stored_slots(&host_of(&root, parent)?.fs()).ok().flatten().is_some_and(|slots| slots.end() <= group.0);
+        if !discard_newer && !has_made_split && is_recovered(parent, &replies) {
+            return Err(refusal(group, &describe_missed_split(parent)));
         }
+        split_off.push(group);
     }
     groups.retain(|group| !split_off.contains(group));
-    for group in &groups {
-        if let Some(objection) = objection(*group, &*host_of(&root, *group)?, &identity, &replies, discard_newer) {
-            let message = format!("refusing to discard the replica of group {group}: {objection}. Nothing was changed");
-            return Err(Failure::new(exit::IN_USE, message));
+    for &group in &groups {
+        if let Some(objection) = objection(group, &*host_of(&root, group)?, &identity, &replies, discard_newer) {
+            return Err(refusal(group, objection));
         }
     }
     // These come first: after a crash, the node must not start with them alone.
@@ -59,23 +68,19 @@ pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<Vec
     Ok(groups)
 }
 
-/// Whether the group has split from a named one on this side only. It would take its slots from the running groups.
+/// The named group from which this one has split on this side only. It would take its slots from the running groups.
 /// `own` describes this node's replica, unless that is damaged.
-fn is_split_off(group: GroupId, own: Option<(Term, Vec<Member>)>, names: &[&str], replies: &[Value]) -> bool {
-    let led = |name: String| replies.iter().map(move |reply| &reply[&name]).filter(|it| it["leader"].is_u64());
-    let parents = Vec::from_iter(names.iter().filter_map(|name| name.parse().ok()).filter(|parent| *parent < group.0));
-    // A follower may have yet to apply a split.
-    let end_of = |parent: &u16| led(parent.to_string()).filter_map(|it| it["slots_end"].as_u64()).min();
-    if parents.iter().filter_map(end_of).any(|end| end > u64::from(group.0)) {
-        return true;
+fn split_from(group: GroupId, own: Option<(Term, Vec<Member>)>, names: &[&str], replies: &[Value]) -> Option<GroupId> {
+    let parents = names.iter().filter_map(|name| name.parse().ok().map(GroupId)).filter(|parent| *parent < group);
+    if let Some(owner) = owner_of(group, replies).filter(|owner| parents.clone().any(|parent| parent == *owner)) {
+        return Some(owner);
     }
     // Both sides may have made the same split, with different replicas.
-    let Some((term, members)) = own else { return false };
-    let voters = Vec::from_iter(led(group.to_string()).filter_map(|it| it["voters"].as_array()).flatten());
-    !parents.is_empty()
-        && recoveries(term) == 0
-        && !voters.is_empty()
-        && members.iter().all(|member| voters.iter().all(|voter| **voter != member.id.0))
+    let (term, members) = own?;
+    let led = replies.iter().map(|reply| &reply[group.to_string()]).filter(|it| it["leader"].is_u64());
+    let voters = Vec::from_iter(led.filter_map(|it| it["voters"].as_array()).flatten());
+    let is_foreign = members.iter().all(|member| voters.iter().all(|voter| **voter != member.id.0));
+    parents.max().filter(|_| recoveries(term) == 0 && !voters.is_empty() && is_foreign)
 }
 
 fn objection(
@@ -124,12 +129,13 @@ mod tests {
 
     #[test]
     fn only_a_group_that_the_running_nodes_lack_has_split_off() {
-        let parent = |end: u16| json!({ "0": { "leader": 1, "slots_end": end } });
+        let parent = |end: u16| json!({ "0": { "id": 1, "leader": 1, "slots_end": end } });
+        let follower = json!({ "0": { "id": 2, "leader": 1, "slots_end": 8192 } });
         let child = |voter: u64| json!({ "4096": { "leader": voter, "voters": [voter] } });
         for (case, term, named, replies, expected) in [
             ("only here", 2, "0", vec![parent(8192)], true),
             ("its parent stays", 2, "root", vec![parent(8192)], false),
-            ("a follower lags", 2, "0", vec![parent(8192), parent(4096)], false),
+            ("a follower lags", 2, "0", vec![follower, parent(4096)], false),
             ("the last replica", 2, "0", vec![parent(4096)], false),
             ("the same group", 2, "0", vec![parent(4096), child(7)], false),
             ("on both sides", 2, "0", vec![parent(4096), child(8)], true),
@@ -137,8 +143,8 @@ mod tests {
         ] {
             let own = Member { id: ReplicaId(7), node: NodeId(0), is_voter: true, metadata: [].into() };
             assert_eq!(
-                is_split_off(GroupId(4096), Some((Term(term), vec![own])), &[named], &replies),
-                expected,
+                split_from(GroupId(4096), Some((Term(term), vec![own])), &[named], &replies),
+                expected.then_some(GroupId(0)),
                 "{case}"
             );
         }

@@ -20,6 +20,7 @@ use corering_exec::exit::{self, Failure};
 use corering_groups::{GroupId, LocalReplica};
 use serde_json::{Value, json};
 
+use super::kept_entries::recoveries;
 use super::takeover::KEPT_ENTRIES_MAX;
 use crate::identity::NodeIdentity;
 use crate::listener::set_timeouts;
@@ -149,26 +150,40 @@ impl Survey {
             Some(format!("node {node} is running, but does not describe its replica ({cause}); stop it first"))
         };
         let of_slots = || {
-            let owner = self.owner_of(group)?;
-            Some(format!(
-                "its slots belong to group {owner}, which has a leader, so it has split from a recovery that was given up; \
-                 run `corering cluster discard DIR --group {owner}` here"
-            ))
+            let replies = Vec::from_iter(self.0.iter().filter_map(|(_, reply)| reply.clone().ok()));
+            let owner = owner_of(group, &replies)?;
+            Some(match is_recovered(owner, &replies) {
+                true => describe_missed_split(owner),
+                false => format!(
+                    "its slots belong to group {owner}, which has a leader, so it has split from a recovery that was given up; \
+                     run `corering cluster discard DIR --group {owner}` here"
+                ),
+            })
         };
         replicas.iter().find_map(of_replica).or_else(of_slots).or_else(|| self.0.iter().find_map(of_silent))
     }
+}
 
-    /// Another data group whose running leader has this group's first slot.
-    fn owner_of(&self, group: GroupId) -> Option<&str> {
-        let mut replicas = self.0.iter().filter_map(|(_, reply)| reply.as_ref().ok()?.as_object()).flatten();
-        let owner = replicas.find(|(name, replica)| {
-            name.parse().is_ok_and(|start: u16| start < group.0)
-                && replica["id"].is_u64()
-                && replica["leader"] == replica["id"]
-                && replica["slots_end"].as_u64() > Some(group.0.into())
-        });
-        owner.map(|(name, _)| name.as_str())
-    }
+/// Another data group whose running leader has this group's first slot. A follower may have yet to apply a split.
+pub(super) fn owner_of(group: GroupId, replies: &[Value]) -> Option<GroupId> {
+    replies.iter().filter_map(Value::as_object).flatten().find_map(|(name, replica)| {
+        let leads = replica["id"].is_u64() && replica["leader"] == replica["id"];
+        let owner = name.parse().ok().map(GroupId).filter(|owner| *owner < group)?;
+        (leads && replica["slots_end"].as_u64() > Some(group.0.into())).then_some(owner)
+    })
+}
+
+/// Whether the running replicas of the group continue from a recovery, which may have missed a split.
+pub(super) fn is_recovered(group: GroupId, replies: &[Value]) -> bool {
+    replies.iter().filter_map(|reply| reply[group.to_string()]["term"].as_u64()).any(|term| recoveries(Term(term)) > 0)
+}
+
+pub(super) fn describe_missed_split(parent: GroupId) -> String {
+    format!(
+        "it has split from group {parent}, but the running nodes follow a recovery of that group that lacks this split, and so \
+         may lack its writes. To keep them, give that recovery up, as docs/groups-operations.md says. To lose them, run \
+         `corering cluster discard DIR --group {parent} --discard-newer` here"
+    )
 }
 
 #[cfg(test)]

@@ -245,7 +245,7 @@ impl Takeovers {
         Some(refusal(objection, staying.map(|it| GroupId(it.group))))
     }
 
-    /// Objects if the two nodes follow different recoveries of a group. Their terms and log indexes may be equal.
+    /// Objects if the two nodes follow different recoveries of a group. Their terms may be equal.
     fn objection_to_other_origin(&self, theirs: &[Lineage], kept: &KeptEntries) -> Option<Refusal> {
         let (own_kept, history) = (self.kept_entries(), self.history.lock());
         let mut differing = theirs.iter().filter_map(|&Lineage { group, recoveries, .. }| {
