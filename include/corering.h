@@ -1647,7 +1647,7 @@ typedef struct corering_options {
      */
     uint64_t memtable_bytes;
     /**
-     * The full size of a log segment; 0: the engine's default.
+     * The maximum size of a log segment; 0: the engine's default.
      */
     uint64_t segment_bytes;
     /**

@@ -131,7 +131,7 @@ pub struct corering_options {
     /// The size at which a shard's memtable is flushed to an SSTable. Up to four memtables per
     /// shard wait for their flush when writers are faster. 0: the engine's default.
     pub memtable_bytes: u64,
-    /// The full size of a log segment; 0: the engine's default.
+    /// The maximum size of a log segment; 0: the engine's default.
     pub segment_bytes: u64,
     /// The number of requests that may queue for one shard; 0: the engine's default.
     pub inbox_len: u32,

@@ -128,8 +128,9 @@ pub struct Options {
     /// Zero, the default, selects the largest size that fits `memory`, up to [`MEMTABLE_BYTES`].
     /// Any other value must be at least [`MEMTABLE_BYTES_MIN`] and applies regardless of `memory`.
     pub memtable_bytes: u64,
-    /// Full size of a write-ahead log segment in bytes, from [`SEGMENT_BYTES_MIN`] to
-    /// [`SEGMENT_BYTES_MAX`]. The first segments are smaller. Default: 64 MiB.
+    /// Maximum size of a write-ahead log segment in bytes, from [`SEGMENT_BYTES_MIN`] to
+    /// [`SEGMENT_BYTES_MAX`]. The first segments are smaller, and beyond 16 MiB they grow only to a
+    /// quarter of a memtable. Default: 64 MiB.
     pub segment_bytes: u64,
     /// Bytes of each shard's log to retain beyond what recovery needs, so that watches can start in
     /// the past. All shards together retain at most a quarter of the free disk space, unless this

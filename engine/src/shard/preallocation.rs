@@ -25,7 +25,10 @@ use super::table_manager::disk_budget::flushed_size_max;
 /// Log files are freed after this long with few writes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A file is large if it exceeds this many minimum-size segments.
-const LARGE_FILE_SEGMENTS: u64 = 4;
+const LARGE_FILE_SEGMENTS: u64 = 3;
+/// Up to three segments are unused, in whole or in part. So beyond this size a segment takes only a share of a memtable.
+const SMALL_SEGMENT_BYTES: u64 = 16 << 20;
+const SEGMENTS_PER_MEMTABLE: u64 = 4;
 /// Memtables are faster to read than SSTables. An idle shard keeps them while their live data is at
 /// least the size of the log files divided by this.
 const KEEP_MEMTABLES_DIVISOR: u64 = 4;
@@ -74,10 +77,10 @@ pub async fn segment_preallocator(tasks: Rc<ShardTasks>) {
         }
         let (wanted, recycle_max, is_full) = tasks.handle.with_core(|core| {
             let log = core.log();
-            // The segments that the next memtable flush frees, plus one.
+            // The segments that the next memtable flush frees, plus a reserve.
             let memtables = core.burst_time_left().map_or(1, |_| SEALED_MAX as u64);
-            let recycle_max = core.memtable_bytes.saturating_mul(memtables) / log.dir().segment_bytes + 1;
-            (log.segment_to_preallocate(), recycle_max, log.refuses_puts())
+            let recycled_bytes = core.memtable_bytes.saturating_mul(memtables).saturating_add(log.dir().segment_bytes);
+            (log.segment_to_preallocate(), recycled_bytes / full_segment_bytes(core), log.refuses_puts())
         });
         tasks.trim_history_to_space();
         let too_many = tasks.retired.borrow().len() as u64 > recycle_max || tasks.lacks_space_for_retired();
@@ -118,9 +121,9 @@ pub async fn segment_preallocator(tasks: Rc<ShardTasks>) {
 impl Preallocator {
     /// Preallocates segment `sequence`, or frees space for a later attempt.
     async fn preallocate(&mut self, tasks: &ShardTasks, sequence: u64, batch_bytes: u64) -> Result<()> {
-        let dir = tasks.handle.with_core(|core| core.log().dir().clone());
+        let (dir, full) = tasks.handle.with_core(|core| (core.log().dir().clone(), full_segment_bytes(core)));
         let min_bytes = dir.bytes_wanted(sequence, batch_bytes, dir.bytes_min());
-        let full = dir.bytes_wanted(sequence, batch_bytes, self.segment_bytes_max);
+        let full = dir.bytes_wanted(sequence, batch_bytes, full.min(self.segment_bytes_max));
         let Some(bytes) = tasks.fitting_segment_bytes(full, min_bytes) else {
             if tasks.remove_oldest().await? {
                 return Ok(());
@@ -209,6 +212,11 @@ impl Preallocator {
         self.has_retained_files = keeps_memtables;
         tasks.free_large_files().await
     }
+}
+
+/// The size to which the shard's segments grow.
+fn full_segment_bytes(core: &ShardCore) -> u64 {
+    (core.memtable_bytes / SEGMENTS_PER_MEMTABLE).max(SMALL_SEGMENT_BYTES).min(core.log().dir().segment_bytes)
 }
 
 /// Whether all data has been flushed to SSTables.

@@ -11,7 +11,7 @@ const MB: u64 = 1 << 20;
 const VALUE: usize = 32 << 10;
 /// These keys fill segments that grow to 32 MB, and a quarter of the last one.
 const KEYS: u64 = 40 * MB / VALUE as u64;
-/// The largest segment that an idle log keeps for its own use.
+/// The largest segment beside a memtable of the default size.
 const SHORT: u64 = 16 * MB;
 /// The disk usage of a shard with two such segments and little else.
 const SMALL: u64 = 2 * SHORT + 4 * MB;
@@ -23,9 +23,12 @@ struct Db {
 
 impl Db {
     fn open() -> Db {
+        Db::with_memtables(256 * MB)
+    }
+
+    fn with_memtables(memtable_bytes: u64) -> Db {
         let sim = Sim::with(1, SimConfig { step_budget: 20_000_000, ..SimConfig::of_seed(1) }, Disk::new());
-        let options =
-            Options { shards: Some(1), memtable_bytes: 256 * MB, compression: Compression::None, ..Options::default() };
+        let options = Options { shards: Some(1), memtable_bytes, compression: Compression::None, ..Options::default() };
         let engine = sim.block_on(Engine::open_on(sim.host(), options)).unwrap().unwrap();
         Db { sim, engine }
     }
@@ -85,6 +88,16 @@ fn values_stay_in_memory_until_they_are_deleted() {
         assert!(emptied < SMALL, "{emptied} bytes after {overwrites} overwrites");
         db.close();
     }
+}
+
+#[test]
+fn default_memtables_have_short_segments_which_an_idle_log_releases_too() {
+    let db = Db::with_memtables(64 * MB);
+    db.put((0..KEYS).map(|key| key % 10));
+    assert!(db.uses_short_segments(), "{:?}", db.sim.disk(|disk| disk.files()));
+    let (tables, bytes) = db.idle();
+    assert!(tables > 0 && bytes < SMALL / 2, "{tables} tables, {bytes} bytes");
+    db.close();
 }
 
 #[test]

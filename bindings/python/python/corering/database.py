@@ -871,7 +871,7 @@ def open_database(
       of them runs the engine with its options and serves the others; when it is gone, another takes
       over. With `read_only`, the object only rejects writes and locks.
     - `memtable_bytes`: the size at which a shard's memtable is flushed to an SSTable.
-    - `segment_bytes`: the size of each file of the write-ahead log.
+    - `segment_bytes`: the maximum size of each file of the write-ahead log.
     - `inbox_len`: how many requests may queue for a shard before more are rejected with
       `BusyError`.
     - `memory_bytes`: the memory budget of all shards, which bounds the memtables not yet flushed.
