@@ -229,7 +229,7 @@ impl Groups {
     }
 
     async fn is_removed(&self, group: GroupId, id: ReplicaId, executor: &dyn Executor) -> bool {
-        self.call(executor, group, Call::IsRemoved(id)).await == Ok(true)
+        self.call(executor, group, Call::IsRemoved(id)).await == Ok(true) && !self.env.is_disputed(group)
     }
 
     /// Receives a snapshot, in place of the replica `old`. Returns false if the node is stopping, or
@@ -239,7 +239,7 @@ impl Groups {
         self.update_hosted(group, |hosted| hosted.transfer = Some(Arc::clone(&transfer)));
         while !self.is_stopping.load(Ordering::Relaxed) {
             let mut pause = self.tick();
-            if self.wanted_groups().contains(&group) {
+            if self.wanted_groups().contains(&group) && !(old.is_some() && self.env.is_disputed(group)) {
                 match self.try_fetch(group, &transfer, executor).await {
                     Ok(host) => {
                         let slots = stored_slots(&host.fs())?;

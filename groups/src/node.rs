@@ -84,6 +84,11 @@ pub trait Environment: Send + Sync {
     fn check_split(&self, _leader: &Leader) -> SplitCheck {
         SplitCheck::Allowed
     }
+    /// Whether running nodes follow a recovery of the group that this node does not accept. Its replica is then
+    /// kept, whatever a leader says: a node that both sides accept can come to lead either.
+    fn is_disputed(&self, _group: GroupId) -> bool {
+        false
+    }
     /// A replica of a data group cannot continue, for example because its disk has failed.
     fn on_failure(&self, group: GroupId, error: Error);
     /// Receives what a node has passed to [`Groups::notify_root`]. Must not block.

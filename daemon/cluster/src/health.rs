@@ -89,7 +89,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["certificate_expired"] = node.peers.access.get().has_expired_certificate().into();
     message["disk_fault"] = node.groups.disk_fault().into();
     if node.groups.is_grown() {
-        message["newer_entries"] = node.peers.takeovers.describe_newer_entries(node).into();
+        message["recovery_conflict"] = node.peers.takeovers.describe_conflict(node).into();
         message["rights"] = json!(relay::known_versions(node));
     }
     let status = node.root_group.status();
@@ -210,11 +210,18 @@ pub(super) fn unfit_leaders(node: &Node) -> Vec<String> {
     warnings
 }
 
-/// Warnings for the status about the nodes, including this one, that have newer entries than a recovered replica.
-pub(super) fn newer_entries(node: &Node) -> impl Iterator<Item = String> {
+/// Warnings for the status about the nodes, including this one, that put off a recovery.
+pub(super) fn recovery_conflicts(node: &Node) -> impl Iterator<Item = String> {
     let peers = node.peers.others().into_iter().map(|(_, info)| node.peers.peer(&info.key));
-    let reported = peers.filter(|peer| peer.unreachable.is_none()).filter_map(|peer| peer.newer_entries);
-    reported.chain(node.peers.takeovers.describe_newer_entries(node))
+    let reported = peers.filter_map(|peer| match peer.unreachable {
+        Some(refusal) => takeover::reports_two_leaders(&refusal).then_some(refusal),
+        None => peer.recovery_conflict,
+    });
+    let mut all = Vec::from_iter(reported.chain(node.peers.takeovers.describe_conflict(node)));
+    all.sort_by_key(|text| (text.len(), text.clone()));
+    // A refusal may wrap this node's own objection.
+    all.dedup_by(|later, earlier| later.ends_with(&*earlier));
+    all.into_iter()
 }
 
 /// A condition for the status, if some voters cannot report their faults.
@@ -256,7 +263,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| peer.is_applying_log = message["applying_log"] == true);
     peers.update_peer(from, |peer| peer.makes_backups = message["makes_backups"] == true);
     peers.update_peer(from, |peer| peer.disk_fault = message["disk_fault"].as_str().map(str::to_owned));
-    peers.update_peer(from, |peer| peer.newer_entries = message["newer_entries"].as_str().map(str::to_owned));
+    peers.update_peer(from, |peer| peer.recovery_conflict = message["recovery_conflict"].as_str().map(str::to_owned));
     peers.update_peer(from, |peer| peer.has_expired_certificate = message["certificate_expired"] == true);
     peers.update_peer(from, |peer| peer.replicas = message["replicas"].as_u64());
     peers.update_peer(from, |peer| peer.failover_ms = message["failover"].as_u64());

@@ -81,7 +81,7 @@ pub struct PeerState {
     /// The node whose full disk makes one of the peer's data groups refuse writes.
     pub refuses_writes_for: Option<u64>,
     /// Why it does not accept a recovered node, which may be a third one.
-    pub(crate) newer_entries: Option<String>,
+    pub(crate) recovery_conflict: Option<String>,
     pub damaged_groups: Vec<GroupId>,
     /// The nodes that are still applying the logs of groups that the peer leads.
     pub lagging_voters: Vec<NodeId>,

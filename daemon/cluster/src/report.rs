@@ -12,7 +12,7 @@ use corering_groups::{Findings, RootHealth, UNRESPONSIVE_AFTER, Unready};
 use crate::distance::{IS_DISTANT, distant_nodes, slow_links};
 use crate::groups::status::{add_groups, describe_drains};
 use crate::health::{
-    damaged_replicas, lagging_voters, newer_entries, nodes_shutting_down, nodes_with_busy_scripts,
+    damaged_replicas, lagging_voters, nodes_shutting_down, nodes_with_busy_scripts, recovery_conflicts,
     unequal_peer_settings, unfit_leaders, unreported_faults,
 };
 use crate::members::{describe_quorum, full_voters, leader, match_index, redis_node_id};
@@ -189,7 +189,7 @@ fn warnings(node: &Node, health: &RootHealth, findings: &Findings) -> Vec<String
     for number in lagging.iter().filter(|number| !has_other_trouble(number)) {
         all.push(format!("node {number} is still applying its log: clients would wait if it had to take over"));
     }
-    all.extend(unequal_peer_settings(node).chain(unfit_leaders(node)).chain(newer_entries(node)));
+    all.extend(unequal_peer_settings(node).chain(unfit_leaders(node)).chain(recovery_conflicts(node)));
     // With several groups, the broken links of all nodes are listed with those.
     for (one, other) in
         health.broken_links.iter().chain(&health.broken_learner_links).filter(|_| !node.groups.is_grown())

@@ -3,10 +3,11 @@
 use corering_engine::replication::{INDEX_GAP, last_entry};
 use corering_engine::runtime::Host as _;
 use corering_engine::runtime::host::Machine;
+use corering_resp::Value;
 
 use crate::cluster_groups::{admin, expect, text};
 use crate::cluster_membership::{copy_of, restore_from};
-use crate::common::cluster::Cluster;
+use crate::common::cluster::{Cluster, field};
 use crate::common::{Client, corering, until};
 use crate::group_failures::two_groups;
 use crate::group_operations::{await_status, join, tool};
@@ -37,6 +38,10 @@ fn log_of_failure(cluster: &mut Cluster, node: usize) -> String {
     let (status, log) = cluster.launch(node, &[]).map_or_else(|it| it, |mut node| (node.wait(), node.log_text()));
     assert_eq!(status.code(), Some(1), "{log}");
     log
+}
+
+fn items<'a>(value: &'a Value, name: &str) -> &'a [Value] {
+    if let Value::Array(items) = field(value, name) { items } else { &[] }
 }
 
 fn reply(cluster: &Cluster, node: usize, command: &str) -> Option<String> {
@@ -164,7 +169,9 @@ fn a_follower_of_one_recovery_does_not_mix_with_another() {
 
         alone(&cluster, 0, group);
         (0..2).for_each(|node| cluster.start(node, &[]));
-        until("they put each other off", || cluster.logs().contains(&format!("group {group} was recovered on both")));
+        let conflict = format!("group {group} was recovered on both");
+        until("they put each other off", || cluster.logs().contains(&conflict));
+        await_status(&cluster, &conflict);
         cluster.stop(1);
         for node in 1..3 {
             discard(&cluster, node, group, 0);
@@ -297,6 +304,55 @@ fn a_group_whose_split_a_recovery_has_missed_is_discarded_only_on_request() {
     assert!(
         tool(0, &["cluster", "discard", "--group", "8192", "--discard-newer"], &[&cluster.dir(0)]).contains("12288")
     );
+}
+
+#[test]
+fn two_sides_that_serve_a_group_say_so_and_one_is_given_up_as_a_whole() {
+    let mut cluster = two_groups(&["--rebuild-after", "5"]);
+    join(&mut cluster, 3, &[]);
+    let mut placed = None;
+    until("node 3 has a replica", || {
+        admin(&cluster, &["balance"]);
+        placed = items(&cluster.status().unwrap(), "groups").iter().find_map(|group| {
+            let voters = Vec::from_iter(items(group, "voters").iter().map(|it| it.as_integer().unwrap() as usize));
+            (voters.len() == 3 && voters[2] == 3).then(|| (text(field(group, "group")), voters[0], voters[1]))
+        });
+        placed.is_some()
+    });
+    let (group, recovered, old) = placed.unwrap();
+    let (follower, key) = (3 - recovered - old, if group == "0" { "b" } else { "a" });
+    let moved = cluster.dir(follower).join(format!("groups/{group:0>5}"));
+    until("the moved replica is gone", || !moved.exists());
+    (0..4).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    alone(&cluster, recovered, &group);
+    [recovered, follower].into_iter().for_each(|node| cluster.start(node, &[]));
+    run(&cluster, recovered, &format!("SET {key} given-up"));
+    let mut fifth = Cluster::unstarted(cluster.flags);
+    fifth.start(0, &["--join", &cluster.invitation("invite")]);
+    let has_voters = |it: &Value| items(it, "voters").len() == 3 && text(field(it, "group")) == group;
+    until("it gains voters", || cluster.status().is_some_and(|it| items(&it, "groups").iter().any(has_voters)));
+
+    [old, 3].into_iter().for_each(|node| cluster.start(node, &[]));
+    run(&cluster, 3, &format!("SET {key} kept"));
+    for node in 0..4 {
+        until("its status warns", || {
+            let status = corering(&["cluster", "--port", &cluster.port(node).to_string()]).stdout;
+            String::from_utf8_lossy(&status).contains("both sides serve it")
+        });
+    }
+    cluster.stop(recovered);
+    assert!(discard(&cluster, recovered, &group, 5).contains("still follow this recovery"));
+    cluster.stop(follower);
+    fifth.stop(0);
+    discard(&fifth, 0, &group, 0);
+    [recovered, follower].into_iter().for_each(|node| _ = discard(&cluster, node, &group, 0));
+    [recovered, follower].into_iter().for_each(|node| cluster.start(node, &[]));
+    fifth.start(0, &[]);
+    for node in 0..4 {
+        until("it serves", || {
+            reply(&cluster, node, &format!("GET {key}")).inspect(|it| assert_eq!(it, "kept")).is_some()
+        });
+    }
 }
 
 #[test]

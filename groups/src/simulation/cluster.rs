@@ -32,6 +32,7 @@ struct SimEnvironment {
     failures: Arc<Mutex<BTreeMap<NodeId, String>>>,
     hosts: BTreeMap<GroupId, Arc<dyn Host>>,
     holders: Arc<Mutex<BTreeSet<u16>>>,
+    disputing: Arc<Mutex<BTreeSet<NodeId>>>,
     blocked_for: Arc<Mutex<BTreeMap<NodeId, Duration>>>,
 }
 
@@ -63,6 +64,10 @@ impl Environment for SimEnvironment {
 
     fn stop_serving<'a>(&'a self, _: &'a Arc<Leader>, executor: &'a dyn Executor) -> LocalFuture<'a, ()> {
         self.block(executor)
+    }
+
+    fn is_disputed(&self, _: GroupId) -> bool {
+        self.disputing.lock().contains(&self.node)
     }
 
     fn on_failure(&self, group: GroupId, error: Error) {
@@ -101,6 +106,8 @@ pub struct Cluster {
     /// root group's range is empty.
     pub closing: Arc<Mutex<Vec<(NodeId, SlotRange)>>>,
     failures: Arc<Mutex<BTreeMap<NodeId, String>>>,
+    /// The nodes that object to a recovery of every group.
+    pub disputing: Arc<Mutex<BTreeSet<NodeId>>>,
     /// The running processes, each with the number of disk errors before its start.
     processes: RefCell<BTreeMap<NodeId, u64>>,
 }
@@ -161,6 +168,7 @@ pub fn with_machines<T>(
         counts: RefCell::default(),
         closing: Arc::default(),
         failures: Arc::default(),
+        disputing: Arc::default(),
         processes: RefCell::default(),
     });
     for _ in 0..size {
@@ -220,6 +228,7 @@ impl Cluster {
             node,
             closing: Arc::clone(&self.closing),
             failures: Arc::clone(&self.failures),
+            disputing: Arc::clone(&self.disputing),
         });
         drop(sim.spawn("process", async move {
             if let Err(error) = this.run_node(node, Arc::clone(&env)).await {

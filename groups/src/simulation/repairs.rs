@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use corering_engine::raft::RaftGroup as _;
+use corering_engine::raft::store::RaftStore;
 use corering_engine::runtime::peers::NodeId;
 use corering_simulator::{CrashKind, Fault, FaultRule, Link, Trigger};
 
@@ -39,6 +40,41 @@ fn check_rebuilt(seed: u64, spoil: fn(&Rc<Cluster>, NodeId)) {
         cluster.settle();
         assert!(cluster.view().groups.values().map(|group| group.members.voters.len()).eq([3, 3]));
         check_replicas_on(cluster, node, &check_keys(cluster, 1));
+    });
+}
+
+#[test]
+fn a_disputed_replica_is_neither_replaced_nor_deleted() {
+    for_each_seed(0..2, |seed| {
+        for is_removed in [false, true] {
+            let retain_nothing = |config: &mut Config| {
+                (config.raft.retained_memory_bytes, config.raft.retained_disk_bytes) = (0, 0);
+            };
+            with_cluster(seed, 4, Link::RELIABLE, retain_nothing, |cluster| {
+                write_keys(cluster, 1);
+                cluster.split_into(1);
+                cluster.settle();
+                let node = NodeId((cluster.view().groups[&GroupId(0)].leader.unwrap().0 + 1) % 3);
+                let stored_id = || {
+                    let fs = cluster.world.machine(node).host().fs_at(&GroupId(0).dir()).ok()?;
+                    RaftStore::peek_record(&fs).ok().map(|record| record.id)
+                };
+                let old = stored_id().unwrap();
+                cluster.disputing.lock().insert(node);
+                if is_removed {
+                    *cluster.holders.lock() = (0..4).filter(|it| *it != node.0).collect();
+                    cluster.wait_until("the move", || !cluster.view().groups[&GroupId(0)].members.contains(node));
+                } else {
+                    cluster.crash(node, CrashKind::Machine);
+                    damage(cluster, node, "entries");
+                    cluster.start(node);
+                }
+                cluster.run_for(20 * FAILOVER);
+                assert_eq!(stored_id(), Some(old));
+                cluster.disputing.lock().clear();
+                cluster.wait_until("it gives way", || stored_id() != Some(old));
+            });
+        }
     });
 }
 

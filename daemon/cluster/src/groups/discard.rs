@@ -51,6 +51,11 @@ pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<Vec
     }
     groups.retain(|group| !split_off.contains(group));
     for &group in &groups {
+        if has_running_follower(group, &*host_of(&root, group)?, &identity, &replies) {
+            let objection = "running nodes still follow this recovery, and would rebuild the replica from it. Stop all of them \
+                             first, then run this command on each, and then start them";
+            return Err(refusal(group, objection));
+        }
         if let Some(objection) = objection(group, &*host_of(&root, group)?, &identity, &replies, discard_newer) {
             return Err(refusal(group, objection));
         }
@@ -81,6 +86,18 @@ fn split_from(group: GroupId, own: Option<(Term, Vec<Member>)>, names: &[&str], 
     let voters = Vec::from_iter(led.filter_map(|it| it["voters"].as_array()).flatten());
     let is_foreign = members.iter().all(|member| voters.iter().all(|voter| **voter != member.id.0));
     parents.max().filter(|_| recoveries(term) == 0 && !voters.is_empty() && is_foreign)
+}
+
+/// Whether running nodes follow this replica's recovery, while others do not.
+fn has_running_follower(group: GroupId, replica: &dyn Host, identity: &NodeIdentity, replies: &[Value]) -> bool {
+    let own = RaftStore::peek_record(&replica.fs()).map_or(0, |record| recoveries(record.hard_state.term));
+    let is_follower = |reply: &Value| {
+        let theirs = recoveries(Term(reply[group.to_string()]["term"].as_u64()?));
+        let origins = KeptEntries::from_json(&reply["kept_entries"]).origin(group.0, own);
+        Some(theirs == own && origins.zip(identity.kept_entries.origin(group.0, own)).is_none_or(|(a, b)| a == b))
+    };
+    let sides = Vec::from_iter(replies.iter().filter_map(is_follower));
+    own > 0 && sides.contains(&true) && sides.contains(&false)
 }
 
 fn objection(

@@ -85,6 +85,11 @@ impl LeaderHistory {
         self.observed_at = self.observed_at.max(now);
     }
 
+    /// Whether less than `age` has passed since `at`, or since this process was last paused.
+    pub fn is_recent(&self, at: Instant, age: Duration) -> bool {
+        self.observed_at.duration_since(at.max(self.resumed_at.unwrap_or(at))) < age
+    }
+
     pub fn note_open(&mut self, lineage: Lineage, now: Instant) {
         let before = self.replicas.get(&lineage.group).filter(|own| own.lineage.recoveries == lineage.recoveries);
         let opened_at = before.and_then(|own| own.opened_at).or(Some(now));

@@ -164,6 +164,10 @@ impl Environment for NodeEnvironment {
         self.started.get().map_or(SplitCheck::Undecided, |(_, service)| service.check_split(leader))
     }
 
+    fn is_disputed(&self, group: GroupId) -> bool {
+        self.started.get().is_some_and(|(node, _)| node.peers.takeovers.is_disputed(group))
+    }
+
     fn on_failure(&self, group: GroupId, error: Error) {
         tracing::error!(%group, %error, "this node's replica of a group has failed");
         self.control.send(ControlEvent::NodeFailed(error));

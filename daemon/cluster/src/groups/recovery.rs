@@ -81,7 +81,9 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
     // A refusal should come before the first change.
     stored()?.into_iter().filter(is_named).try_for_each(check)?;
     for group in stored()?.into_iter().filter(is_named) {
-        check_log(group, &*host_of(&dir.host()?, group)?, options)?;
+        let host = host_of(&dir.host()?, group)?;
+        check_membership(group, &*host)?;
+        check_log(group, &*host, options)?;
     }
     let unreached = Vec::from_iter(survey.unreached(&*dir.host()?)?.iter().map(|node| format!("node {node}")));
     if !unreached.is_empty() {
@@ -136,6 +138,17 @@ fn note_kept(kept: &mut KeptEntries, group: GroupId, host: &dyn Host, discard_ne
         kept.keep(group.0, last);
     }
     Ok(())
+}
+
+fn check_membership(group: GroupId, host: &dyn Host) -> Result<(), Failure> {
+    let own = RaftStore::peek_record(&host.fs())?.id;
+    if stored_members(host)?.iter().any(|member| member.id == own) {
+        return Ok(());
+    }
+    Err(Failure::usage(format!(
+        "the replica of group {group} was moving to or from this node, and is not a member of its group; nothing was changed. \
+         Name only the other groups, and recover this one on another node"
+    )))
 }
 
 fn check_log(group: GroupId, host: &dyn Host, options: &Options) -> Result<(), Failure> {

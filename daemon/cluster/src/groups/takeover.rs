@@ -35,6 +35,8 @@ use crate::protocol::Refusal;
 use crate::tls::Fingerprint;
 
 const HAS_LEADER: &str = "has not lost its quorum";
+const BOTH_SERVE: &str =
+    ", and both sides serve it, with different data. See \"Giving up a recovery\" in docs/groups-operations.md";
 /// So that they fit into a message. One objection is enough.
 const NAMED_MAX: usize = 64;
 /// How long a group without a leader holds off a recovered replica: a restart and an election.
@@ -43,7 +45,7 @@ const PATIENCE_FAILOVERS: u32 = 4;
 /// Of two nodes that start within this time, the one with the lower number counts as first.
 const START_TOLERANCE_MS: u64 = 500;
 /// A running node sends several health checks in this time.
-const NEWER_GROUP_TTL: Duration = Duration::from_secs(5);
+const OBJECTION_TTL: Duration = Duration::from_secs(5);
 
 pub(super) const KEPT_ENTRIES_MAX: usize = 4 * NAMED_MAX;
 
@@ -62,6 +64,8 @@ pub(crate) struct Takeovers {
     last_entries: Mutex<HashMap<u16, (LogState, LogId)>>,
     /// When a recovery of each group was last found to lack entries of this node.
     newer_groups: Mutex<BTreeMap<GroupId, Instant>>,
+    /// By group: the last objection to a peer while both sides go on, and its time.
+    disputes: Mutex<BTreeMap<GroupId, (String, Instant)>>,
     pub node: OnceLock<Weak<Node>>,
     dir: NodeDir,
     control: ControlSender,
@@ -94,6 +98,7 @@ impl Takeovers {
             kept_entries: Mutex::new(kept_entries),
             last_entries: Mutex::default(),
             newer_groups: Mutex::default(),
+            disputes: Mutex::default(),
             node: OnceLock::new(),
             dir: dir.clone(),
             control,
@@ -175,7 +180,12 @@ impl Takeovers {
             }
         }
         let Some(((group, leader), others)) = working.split_first() else { return waiting.map(Refusal::Wait) };
-        let objection = format!("group {group} {HAS_LEADER}: node {leader} has led it since the recovery");
+        let mut objection = format!("group {group} {HAS_LEADER}: node {leader} has led it since the recovery");
+        // A sole voter stops instead.
+        if theirs.iter().any(|it| it.voters.len() > 1 && working.iter().any(|(group, _)| group.0 == it.group)) {
+            objection += BOTH_SERVE;
+            self.note_dispute(working.iter().map(|(group, _)| *group), &objection);
+        }
         Some(refusal(objection, others.iter().map(|(group, _)| *group)))
     }
 
@@ -205,12 +215,29 @@ impl Takeovers {
         self.describe_newer_entries(node).map(Refusal::Wait)
     }
 
+    /// Why this node puts off a running node until the operator chooses between them.
+    pub fn describe_conflict(&self, node: &Node) -> Option<String> {
+        let recent = self.disputes.lock().values().find(|(_, found_at)| found_at.elapsed() < OBJECTION_TTL).cloned();
+        recent.map(|(objection, _)| objection).or_else(|| self.describe_newer_entries(node))
+    }
+
+    fn note_dispute(&self, groups: impl IntoIterator<Item = GroupId>, objection: &str) {
+        self.disputes.lock().extend(groups.into_iter().map(|group| (group, (objection.to_owned(), Instant::now()))));
+    }
+
+    /// Whether this node objects to a running node's recovery of the group.
+    pub fn is_disputed(&self, group: GroupId) -> bool {
+        let newer_at = self.newer_groups.lock().get(&group).copied();
+        let found_at = self.disputes.lock().get(&group).map(|(_, found_at)| *found_at).max(newer_at);
+        found_at.is_some_and(|found_at| self.observe(Instant::now()).is_recent(found_at, OBJECTION_TTL))
+    }
+
     /// Names the groups in which this node has newer entries than any recovered node that is running.
-    pub fn describe_newer_entries(&self, node: &Node) -> Option<String> {
+    fn describe_newer_entries(&self, node: &Node) -> Option<String> {
         let own = node.groups.own_node().map_or_else(|| "this node".to_owned(), |own| format!("node {own}"));
-        let mut groups = self.newer_groups.lock();
-        groups.retain(|_, found_at| found_at.elapsed() < NEWER_GROUP_TTL);
-        let names = Vec::from_iter(groups.keys().take(KEPT_ENTRIES_MAX).map(GroupId::to_string)).join(",");
+        let groups = self.newer_groups.lock();
+        let recent = groups.iter().filter(|(_, found_at)| found_at.elapsed() < OBJECTION_TTL);
+        let names = Vec::from_iter(recent.take(KEPT_ENTRIES_MAX).map(|(group, _)| group.to_string())).join(",");
         (!names.is_empty()).then(|| {
             format!(
                 "{own} has newer entries than the recovered replica, in the groups {names}. To keep them, follow \
@@ -248,21 +275,24 @@ impl Takeovers {
     /// Objects if the two nodes follow different recoveries of a group. Their terms may be equal.
     fn objection_to_other_origin(&self, theirs: &[Lineage], kept: &KeptEntries) -> Option<Refusal> {
         let (own_kept, history) = (self.kept_entries(), self.history.lock());
-        let mut differing = theirs.iter().filter_map(|&Lineage { group, recoveries, .. }| {
+        let differing = theirs.iter().filter_map(|&Lineage { group, recoveries, .. }| {
             let (own, other) = (own_kept.origin(group, recoveries)?, kept.origin(group, recoveries)?);
             (own != other && history.recoveries(group) == Some(recoveries)).then_some((GroupId(group), own, other))
         });
-        let (group, own, other) = differing.next()?;
-        let groups = String::from_iter(differing.map(|(group, ..)| format!(",{group}")));
+        let differing = Vec::from_iter(differing);
+        let &(group, own, other) = differing.first()?;
+        let groups = Vec::from_iter(differing.iter().map(|(group, ..)| group.to_string())).join(",");
         let recovery = history.recoveries(group.0)?;
         let newer = [(own, &own_kept, kept), (other, kept, &own_kept)]
             .into_iter()
             .find(|(_, this, that)| that.protects_kept(group.0, recovery, this))
             .map_or_else(String::new, |(node, ..)| format!(", and node {node} had newer entries"));
-        Some(Refusal::Wait(format!(
+        let objection = format!(
             "group {group} was recovered on both node {own} and node {other}{newer}. Stop the nodes that follow the recovery that \
-             you give up, and run `corering cluster discard DIR --group {group}{groups}` on each"
-        )))
+             you give up, and run `corering cluster discard DIR --group {groups}` on each"
+        );
+        self.note_dispute(differing.iter().map(|(group, ..)| *group), &objection);
+        Some(Refusal::Wait(objection))
     }
 
     /// Stops this node if the error is a peer's [`objection`] to a group with one voter. With more,
@@ -292,6 +322,11 @@ impl Takeovers {
             self.dir.display()
         ))));
     }
+}
+
+/// Whether a peer has refused this node because both lead a group.
+pub(crate) fn reports_two_leaders(refusal: &str) -> bool {
+    refusal.contains(BOTH_SERVE)
 }
 
 /// Adds the further groups that work.
