@@ -334,6 +334,9 @@ impl Groups {
                 self.env.on_failure(leader.group, error);
                 break;
             }
+            if self.env.is_superseded(leader.group) {
+                break;
+            }
             leader.drop_abandoned_capture(self.failover_ns());
             leader.drop_abandoned_snapshots();
             if !self.may_change_members(leader.client.slots()) || leader.raft.is_changing_members() {

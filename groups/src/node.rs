@@ -12,7 +12,7 @@ use arc_swap::{ArcSwap, Guard};
 use corering_engine::backup::BackupStats;
 use corering_engine::event::Event;
 use corering_engine::raft::{Member, RaftGroup as _, RaftOptions, ReplicaId, Term};
-use corering_engine::replication::until_next_period;
+use corering_engine::replication::{TERM_GAP, until_next_period};
 use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_engine::runtime::{Clock, Executor, Host, LocalFuture, ShardMain};
 use corering_engine::{Error, Options, Pending, Result};
@@ -24,7 +24,7 @@ use crate::calls::PendingCalls;
 use crate::frames::{Frame, Message};
 use crate::hosting::{self, Hosted};
 use crate::links::Links;
-use crate::report::{NodeReport, Obstacles, Order};
+use crate::report::{NodeReport, Obstacles, Order, ReplicaReport};
 use crate::stream::Streams;
 use crate::{GroupId, Leader, LocalReplica, SlotMap, View};
 
@@ -87,6 +87,11 @@ pub trait Environment: Send + Sync {
     /// Whether running nodes follow a recovery of the group that this node does not accept. Its replica is then
     /// kept, whatever a leader says: a node that both sides accept can come to lead either.
     fn is_disputed(&self, _group: GroupId) -> bool {
+        false
+    }
+    /// Whether a running node leads a later recovery of the data group, with several voters. This node's replica
+    /// then serves nothing, even if it is elected.
+    fn is_superseded(&self, _group: GroupId) -> bool {
         false
     }
     /// A replica of a data group cannot continue, for example because its disk has failed.
@@ -273,7 +278,8 @@ impl Groups {
         }
     }
 
-    fn on_report(&self, from: NodeId, report: NodeReport) {
+    fn on_report(&self, from: NodeId, mut report: NodeReport) {
+        report.replicas.retain(|replica| !self.follows_disputed_recovery(replica));
         let mut view = self.view.lock();
         let has_new_run = view.nodes.get(&from).map(|(last, _)| last.run != report.run);
         view.record(from, report, self.now_ns());
@@ -289,6 +295,14 @@ impl Groups {
             self.owes_report.store(true, Ordering::Relaxed);
             self.mark_grown();
         }
+    }
+
+    /// This node's clients must stay on the side of its own replica.
+    fn follows_disputed_recovery(&self, theirs: &ReplicaReport) -> bool {
+        let (group, recoveries) = (GroupId::of(theirs.slots), theirs.term.0 / TERM_GAP);
+        recoveries > 0
+            && self.data_replica(group).is_some_and(|own| own.raft.status().term.0 / TERM_GAP < recoveries)
+            && self.env.is_disputed(group)
     }
 
     /// Starts replicas, balances and reports, until it is dropped.

@@ -224,7 +224,14 @@ impl Groups {
                     local.stop.wait().await;
                     None
                 };
-                match or(stopped, async { Some(replica.follow_or_split().await) }).await {
+                let follow = async {
+                    let followed = replica.follow_or_split().await;
+                    if let Ok(Followed::Elected(term)) = followed {
+                        self.wait_while_superseded(local, term, &**executor).await;
+                    }
+                    Some(followed)
+                };
+                match or(stopped, follow).await {
                     Some(Ok(Followed::Split(split))) => {
                         break self.apply_split(local, replica, &split, executor).await?;
                     }
@@ -249,6 +256,16 @@ impl Groups {
             }
         }
         Ok(Ended::Stopped)
+    }
+
+    /// Also returns when this replica no longer leads in `term`.
+    async fn wait_while_superseded(&self, local: &LocalReplica, term: Term, executor: &dyn Executor) {
+        while self.env.is_superseded(local.group)
+            && let status = local.raft.status()
+            && (status.term, status.leader) == (term, Some(status.id))
+        {
+            executor.sleep(self.tick()).await;
+        }
     }
 
     async fn apply_split(

@@ -214,7 +214,7 @@ pub(super) fn unfit_leaders(node: &Node) -> Vec<String> {
 pub(super) fn recovery_conflicts(node: &Node) -> impl Iterator<Item = String> {
     let peers = node.peers.others().into_iter().map(|(_, info)| node.peers.peer(&info.key));
     let reported = peers.filter_map(|peer| match peer.unreachable {
-        Some(refusal) => takeover::reports_two_leaders(&refusal).then_some(refusal),
+        Some(refusal) => takeover::reports_earlier_quorum(&refusal).then_some(refusal),
         None => peer.recovery_conflict,
     });
     let mut all = Vec::from_iter(reported.chain(node.peers.takeovers.describe_conflict(node)));

@@ -307,7 +307,7 @@ fn a_group_whose_split_a_recovery_has_missed_is_discarded_only_on_request() {
 }
 
 #[test]
-fn two_sides_that_serve_a_group_say_so_and_one_is_given_up_as_a_whole() {
+fn an_earlier_quorum_serves_nothing_beside_a_recovery_with_voters_which_is_given_up_as_a_whole() {
     let mut cluster = two_groups(&["--rebuild-after", "5"]);
     join(&mut cluster, 3, &[]);
     let mut placed = None;
@@ -323,6 +323,7 @@ fn two_sides_that_serve_a_group_say_so_and_one_is_given_up_as_a_whole() {
     let (follower, key) = (3 - recovered - old, if group == "0" { "b" } else { "a" });
     let moved = cluster.dir(follower).join(format!("groups/{group:0>5}"));
     until("the moved replica is gone", || !moved.exists());
+    run(&cluster, 0, &format!("SET {key} kept"));
     (0..4).for_each(|node| cluster.nodes[node].take().unwrap().kill());
     alone(&cluster, recovered, &group);
     [recovered, follower].into_iter().for_each(|node| cluster.start(node, &[]));
@@ -333,13 +334,15 @@ fn two_sides_that_serve_a_group_say_so_and_one_is_given_up_as_a_whole() {
     until("it gains voters", || cluster.status().is_some_and(|it| items(&it, "groups").iter().any(has_voters)));
 
     [old, 3].into_iter().for_each(|node| cluster.start(node, &[]));
-    run(&cluster, 3, &format!("SET {key} kept"));
     for node in 0..4 {
         until("its status warns", || {
             let status = corering(&["cluster", "--port", &cluster.port(node).to_string()]).stdout;
-            String::from_utf8_lossy(&status).contains("both sides serve it")
+            String::from_utf8_lossy(&status).contains("the earlier ones do not serve the group")
         });
     }
+    let mut client = Client::connect(cluster.port(3));
+    until("the earlier quorum refuses", || client.cmd(&format!("GET {key}")).is_error());
+    assert!(client.cmd(&format!("SET {key} lost")).is_error());
     cluster.stop(recovered);
     assert!(discard(&cluster, recovered, &group, 5).contains("still follow this recovery"));
     cluster.stop(follower);

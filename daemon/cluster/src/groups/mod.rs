@@ -4,6 +4,7 @@
 
 pub mod commands;
 pub mod discard;
+mod disputes;
 pub(crate) mod kept_entries;
 mod leader_history;
 pub mod recovery;
@@ -166,6 +167,10 @@ impl Environment for NodeEnvironment {
 
     fn is_disputed(&self, group: GroupId) -> bool {
         self.started.get().is_some_and(|(node, _)| node.peers.takeovers.is_disputed(group))
+    }
+
+    fn is_superseded(&self, group: GroupId) -> bool {
+        self.started.get().is_some_and(|(node, _)| node.peers.takeovers.is_superseded(group))
     }
 
     fn on_failure(&self, group: GroupId, error: Error) {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use corering_engine::Error;
 use corering_engine::raft::store::RaftStore;
 use corering_engine::raft::{LogId, LogIndex, Member, RaftGroup as _, Term};
-use corering_engine::replication::last_entry;
+use corering_engine::replication::{last_entry, stored_slots};
 use corering_engine::runtime::Host;
 use corering_engine::runtime::net::connect;
 use corering_engine::runtime::peers::NodeId;
@@ -122,8 +122,22 @@ impl Survey {
         let members = Vec::from_iter(stored_members(replica)?.iter().map(|member| member.node));
         // Any running replica is better than one with an unreadable log.
         let last = last_entry(&replica.fs()).map_or(Some(LogId::default()), |last| last.map(|last| last.log_id));
-        self.objection(group, &members, last.filter(|_| !discard_newer)).map_or(Ok(()), |objection| {
+        let slots_end = stored_slots(&replica.fs()).ok().flatten().map(|slots| slots.end());
+        let objection = self.objection(group, &members, last.filter(|_| !discard_newer));
+        objection.or_else(|| self.objection_to_missed_split(group, slots_end?, last?)).map_or(Ok(()), |objection| {
             Err(Failure::new(exit::IN_USE, format!("refusing to overwrite the replicas of group {group}: {objection}")))
+        })
+    }
+
+    /// The nodes that know the split would accept no leader with both halves.
+    fn objection_to_missed_split(&self, group: GroupId, slots_end: u16, own_last: LogId) -> Option<String> {
+        self.0.iter().find_map(|(node, reply)| {
+            let replica = &reply.as_ref().ok()?[group.to_string()];
+            (replica["slots_end"].as_u64()? < slots_end.into() && last_of(replica)? > own_last).then(|| {
+                format!(
+                    "node {node} has a split that this replica has missed; stop that node, and run this command there"
+                )
+            })
         })
     }
 
@@ -134,14 +148,12 @@ impl Survey {
         let runs = |id: &&Value| replicas.iter().any(|(_, replica)| replica["id"] == **id);
         let of_replica = |(node, replica): &(&NodeId, &Value)| {
             let voters = replica["voters"].as_array()?;
-            let last = replica["last"][0].as_u64().zip(replica["last"][1].as_u64());
-            let last = last.map(|(term, index)| LogId { term: Term(term), index: LogIndex(index) });
             if replica["leader"].is_u64() {
                 Some(format!("it has a leader, which node {node} knows"))
             } else if 2 * voters.iter().filter(runs).count() > voters.len() {
                 Some("a quorum of its voters is running".to_owned())
             } else {
-                let is_newer = own_last.is_some() && last > own_last;
+                let is_newer = own_last.is_some() && last_of(replica) > own_last;
                 is_newer.then(|| format!("node {node} has newer entries; stop that node, and run this command there"))
             }
         };
@@ -164,6 +176,10 @@ impl Survey {
     }
 }
 
+fn last_of(replica: &Value) -> Option<LogId> {
+    Some(LogId { term: Term(replica["last"][0].as_u64()?), index: LogIndex(replica["last"][1].as_u64()?) })
+}
+
 /// Another data group whose running leader has this group's first slot. A follower may have yet to apply a split.
 pub(super) fn owner_of(group: GroupId, replies: &[Value]) -> Option<GroupId> {
     replies.iter().filter_map(Value::as_object).flatten().find_map(|(name, replica)| {
@@ -181,7 +197,7 @@ pub(super) fn is_recovered(group: GroupId, replies: &[Value]) -> bool {
 pub(super) fn describe_missed_split(parent: GroupId) -> String {
     format!(
         "it has split from group {parent}, but the running nodes follow a recovery of that group that lacks this split, and so \
-         may lack its writes. To keep them, give that recovery up, as docs/groups-operations.md says. To lose them, run \
+         may lack its writes. To keep them, follow \"Keeping newer entries\" in docs/groups-operations.md for both halves. To lose them, run \
          `corering cluster discard DIR --group {parent} --discard-newer` here"
     )
 }
@@ -197,6 +213,16 @@ mod tests {
             let reply = json!({ "0": { "id": id, "leader": 10, "slots_end": slots_end } });
             let objection = Survey(vec![(NodeId(1), Ok(reply))]).objection(GroupId(4096), &[], None);
             assert_eq!(objection.is_some(), is_refused, "{id}, {slots_end}");
+        }
+    }
+
+    #[test]
+    fn a_replica_has_missed_a_split_only_if_its_log_is_older() {
+        let own = LogId { term: Term(2), index: LogIndex(5) };
+        for (slots_end, index, is_refused) in [(4096, 6, true), (4096, 5, false), (8192, 6, false)] {
+            let reply = json!({ "0": { "slots_end": slots_end, "last": [2, index] } });
+            let objection = Survey(vec![(NodeId(1), Ok(reply))]).objection_to_missed_split(GroupId(0), 8192, own);
+            assert_eq!(objection.is_some(), is_refused, "{slots_end}, {index}");
         }
     }
 

@@ -22,6 +22,7 @@ use corering_groups::GroupId;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
+use super::disputes::Disputes;
 use super::kept_entries::{KeptEntries, recoveries};
 use super::leader_history::{LeaderHistory, Lineage, Verdict};
 use super::recovery::stored_replicas;
@@ -35,8 +36,9 @@ use crate::protocol::Refusal;
 use crate::tls::Fingerprint;
 
 const HAS_LEADER: &str = "has not lost its quorum";
-const BOTH_SERVE: &str =
-    ", and both sides serve it, with different data. See \"Giving up a recovery\" in docs/groups-operations.md";
+const SUPERSEDED: &str = ". The recovery has gained voters, so the earlier ones do not serve the group while it runs. Remove their \
+                          nodes, or see \"Giving up a recovery\" in docs/groups-operations.md";
+const WORKING_TOO: &str = "(these groups work too: ";
 /// So that they fit into a message. One objection is enough.
 const NAMED_MAX: usize = 64;
 /// How long a group without a leader holds off a recovered replica: a restart and an election.
@@ -44,8 +46,6 @@ const PATIENCE_MIN: Duration = Duration::from_secs(5);
 const PATIENCE_FAILOVERS: u32 = 4;
 /// Of two nodes that start within this time, the one with the lower number counts as first.
 const START_TOLERANCE_MS: u64 = 500;
-/// A running node sends several health checks in this time.
-const OBJECTION_TTL: Duration = Duration::from_secs(5);
 
 pub(super) const KEPT_ENTRIES_MAX: usize = 4 * NAMED_MAX;
 
@@ -62,10 +62,7 @@ pub(crate) struct Takeovers {
     kept_entries: Mutex<KeptEntries>,
     /// The last entry in the files of each group, as of that state.
     last_entries: Mutex<HashMap<u16, (LogState, LogId)>>,
-    /// When a recovery of each group was last found to lack entries of this node.
-    newer_groups: Mutex<BTreeMap<GroupId, Instant>>,
-    /// By group: the last objection to a peer while both sides go on, and its time.
-    disputes: Mutex<BTreeMap<GroupId, (String, Instant)>>,
+    disputes: Mutex<Disputes>,
     pub node: OnceLock<Weak<Node>>,
     dir: NodeDir,
     control: ControlSender,
@@ -97,7 +94,6 @@ impl Takeovers {
             meetings: Mutex::default(),
             kept_entries: Mutex::new(kept_entries),
             last_entries: Mutex::default(),
-            newer_groups: Mutex::default(),
             disputes: Mutex::default(),
             node: OnceLock::new(),
             dir: dir.clone(),
@@ -119,7 +115,8 @@ impl Takeovers {
 
     /// Must be called regularly.
     pub fn tick(&self) {
-        drop(self.observe(Instant::now()));
+        let history = self.observe(Instant::now());
+        self.disputes.lock().expire(&history);
     }
 
     /// Returns the history, brought up to `now`.
@@ -152,6 +149,11 @@ impl Takeovers {
     pub fn add_to(&self, message: &mut Value) {
         let (current, mut kept) = (self.current(), self.kept_entries());
         kept.retain_before(|group| current.iter().find(|it| it.group == group).map_or(0, |it| it.recoveries));
+        if let Some(node) = self.node.get().and_then(Weak::upgrade) {
+            let leads = |it: &&Lineage| it.voters.len() > 1 && node.groups.local_leader(GroupId(it.group)).is_some();
+            let led = current.iter().filter(|it| it.group != GroupId::ROOT.0).filter(leads);
+            message["leads_recovered"] = json!(Vec::from_iter(led.map(|it| (it.group, it.recoveries))));
+        }
         let name = |it: Lineage| -> Named { (it.group, it.recoveries, it.voters, it.is_sole_voter) };
         message["recovered"] = json!(Vec::from_iter(current.into_iter().map(name)));
         message["kept_entries"] = kept.to_json(KEPT_ENTRIES_MAX);
@@ -183,8 +185,11 @@ impl Takeovers {
         let mut objection = format!("group {group} {HAS_LEADER}: node {leader} has led it since the recovery");
         // A sole voter stops instead.
         if theirs.iter().any(|it| it.voters.len() > 1 && working.iter().any(|(group, _)| group.0 == it.group)) {
-            objection += BOTH_SERVE;
-            self.note_dispute(working.iter().map(|(group, _)| *group), &objection);
+            let mut disputes = self.disputes.lock();
+            if working.iter().any(|(group, _)| disputes.is_superseded(*group, &history)) {
+                objection += SUPERSEDED;
+            }
+            disputes.note_objection(working.iter().map(|(group, _)| *group), &objection, now);
         }
         Some(refusal(objection, others.iter().map(|(group, _)| *group)))
     }
@@ -207,37 +212,36 @@ impl Takeovers {
             })
         };
         let is_newer = |it: &&Lineage| last_of(it).is_some_and(|last| kept.protects(it.group, it.recoveries, last));
-        let newer = Vec::from_iter(theirs.iter().filter(is_newer).map(|it| (GroupId(it.group), Instant::now())));
+        let newer = Vec::from_iter(theirs.iter().filter(is_newer).map(|it| GroupId(it.group)));
         if newer.is_empty() {
             return None;
         }
-        self.newer_groups.lock().extend(newer);
+        newer.into_iter().for_each(|group| self.disputes.lock().note_newer(group, Instant::now()));
         self.describe_newer_entries(node).map(Refusal::Wait)
     }
 
     /// Why this node puts off a running node until the operator chooses between them.
     pub fn describe_conflict(&self, node: &Node) -> Option<String> {
-        let recent = self.disputes.lock().values().find(|(_, found_at)| found_at.elapsed() < OBJECTION_TTL).cloned();
-        recent.map(|(objection, _)| objection).or_else(|| self.describe_newer_entries(node))
+        let objection = self.disputes.lock().first_objection();
+        objection.or_else(|| self.describe_newer_entries(node))
     }
 
-    fn note_dispute(&self, groups: impl IntoIterator<Item = GroupId>, objection: &str) {
-        self.disputes.lock().extend(groups.into_iter().map(|group| (group, (objection.to_owned(), Instant::now()))));
+    /// See [`corering_groups::Environment::is_superseded`].
+    pub fn is_superseded(&self, group: GroupId) -> bool {
+        let history = self.history.lock();
+        self.disputes.lock().is_superseded(group, &history)
     }
 
-    /// Whether this node objects to a running node's recovery of the group.
+    /// See [`corering_groups::Environment::is_disputed`].
     pub fn is_disputed(&self, group: GroupId) -> bool {
-        let newer_at = self.newer_groups.lock().get(&group).copied();
-        let found_at = self.disputes.lock().get(&group).map(|(_, found_at)| *found_at).max(newer_at);
-        found_at.is_some_and(|found_at| self.observe(Instant::now()).is_recent(found_at, OBJECTION_TTL))
+        self.disputes.lock().contains(group)
     }
 
     /// Names the groups in which this node has newer entries than any recovered node that is running.
     fn describe_newer_entries(&self, node: &Node) -> Option<String> {
         let own = node.groups.own_node().map_or_else(|| "this node".to_owned(), |own| format!("node {own}"));
-        let groups = self.newer_groups.lock();
-        let recent = groups.iter().filter(|(_, found_at)| found_at.elapsed() < OBJECTION_TTL);
-        let names = Vec::from_iter(recent.take(KEPT_ENTRIES_MAX).map(|(group, _)| group.to_string())).join(",");
+        let groups = Vec::from_iter(self.disputes.lock().newer_groups().take(KEPT_ENTRIES_MAX));
+        let names = Vec::from_iter(groups.iter().map(GroupId::to_string)).join(",");
         (!names.is_empty()).then(|| {
             format!(
                 "{own} has newer entries than the recovered replica, in the groups {names}. To keep them, follow \
@@ -291,12 +295,12 @@ impl Takeovers {
             "group {group} was recovered on both node {own} and node {other}{newer}. Stop the nodes that follow the recovery that \
              you give up, and run `corering cluster discard DIR --group {groups}` on each"
         );
-        self.note_dispute(differing.iter().map(|(group, ..)| *group), &objection);
+        self.disputes.lock().note_objection(differing.iter().map(|(group, ..)| *group), &objection, Instant::now());
         Some(Refusal::Wait(objection))
     }
 
     /// Stops this node if the error is a peer's [`objection`] to a group with one voter. With more,
-    /// both sides have a quorum, and only the operator can choose.
+    /// the earlier quorum stops serving instead.
     pub fn stop_at(&self, peers: &PeerDirectory, error: &io::Error) {
         let is_refused = |own: &Lineage| {
             own.voters.len() == 1
@@ -313,10 +317,13 @@ impl Takeovers {
         if let Err(failure) = saved {
             tracing::warn!("cannot record that the recovery was refused: {failure}");
         }
+        let text = error.to_string();
+        let others = text.split_once(WORKING_TOO).map(|(_, list)| format!(",{}", list.trim_end_matches(')')));
+        let groups = format!("{group}{}", others.unwrap_or_default());
         self.control.send(ControlEvent::NodeFailed(Error::invalid(format!(
             "{error}, so this node must not overwrite it after `corering cluster alone`. Do not empty the directory, which \
-             may have the last replica of other groups. Run `corering cluster discard {} --group {group}`, also for each other \
-             group that works, and start this node again. To overwrite the others' replicas instead, stop their nodes, repeat \
+             may have the last replica of other groups. Run `corering cluster discard {} --group {groups}`, and start \
+             this node again. To overwrite the others' replicas instead, stop their nodes, repeat \
              `corering cluster alone` with `--discard-newer`, start this node, and then start each of them once the one before \
              it is in sync",
             self.dir.display()
@@ -324,19 +331,15 @@ impl Takeovers {
     }
 }
 
-/// Whether a peer has refused this node because both lead a group.
-pub(crate) fn reports_two_leaders(refusal: &str) -> bool {
-    refusal.contains(BOTH_SERVE)
+/// Whether a peer has refused this node for the earlier quorum of a group, which no longer serves.
+pub(crate) fn reports_earlier_quorum(refusal: &str) -> bool {
+    refusal.contains(SUPERSEDED)
 }
 
 /// Adds the further groups that work.
 fn refusal(objection: String, others: impl Iterator<Item = GroupId>) -> Refusal {
     let others = Vec::from_iter(others.map(|group| group.to_string())).join(",");
-    Refusal::Refused(if others.is_empty() {
-        objection
-    } else {
-        format!("{objection} (these groups work too: {others})")
-    })
+    Refusal::Refused(if others.is_empty() { objection } else { format!("{objection} {WORKING_TOO}{others})") })
 }
 
 /// The replicas in the directory, including the root group's.
@@ -385,6 +388,10 @@ pub(crate) fn objection(node: &Node, key: &Fingerprint, message: &Value) -> Opti
         return None;
     }
     let (takeovers, mut kept) = (&node.peers.takeovers, KeptEntries::from_json(&message["kept_entries"]));
+    let led: Vec<(u16, u64)> = serde_json::from_value(message["leads_recovered"].clone()).unwrap_or_default();
+    for (group, recoveries) in led {
+        takeovers.disputes.lock().note_established(GroupId(group), recoveries, Instant::now());
+    }
     // This node may have met the follower of another recovery before it got its replica.
     let led = groups_led_by(node, key);
     takeovers.kept_entries.lock().adopt_origins(&kept, |group| led.contains(&group));

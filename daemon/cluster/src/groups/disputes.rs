@@ -1,0 +1,81 @@
+//! The recoveries of running nodes to which this node has lately objected. No I/O.
+//!
+//! Guards: an objection outlasts a pause of this process, whose first acts rest on frames from the past.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use corering_groups::GroupId;
+
+use super::leader_history::LeaderHistory;
+
+/// A running node sends several health checks in this time.
+const TTL: Duration = Duration::from_secs(5);
+
+/// Each entry has the time at which it was last confirmed.
+#[derive(Default)]
+pub(super) struct Disputes {
+    /// The groups in which a recovery lacks entries of this node.
+    newer: BTreeMap<GroupId, Instant>,
+    /// The objections after which both nodes go on.
+    objections: BTreeMap<GroupId, (String, Instant)>,
+    /// The number of a data group's recovery whose leader has several voters.
+    established: BTreeMap<GroupId, (u64, Instant)>,
+}
+
+impl Disputes {
+    /// Must be called regularly.
+    pub fn expire(&mut self, history: &LeaderHistory) {
+        self.newer.retain(|_, at| history.is_recent(*at, TTL));
+        self.objections.retain(|_, (_, at)| history.is_recent(*at, TTL));
+        self.established.retain(|_, (_, at)| history.is_recent(*at, TTL));
+    }
+
+    pub fn note_newer(&mut self, group: GroupId, now: Instant) {
+        self.newer.insert(group, now);
+    }
+
+    pub fn note_objection(&mut self, groups: impl Iterator<Item = GroupId>, objection: &str, now: Instant) {
+        self.objections.extend(groups.map(|group| (group, (objection.to_owned(), now))));
+    }
+
+    pub fn note_established(&mut self, group: GroupId, recoveries: u64, now: Instant) {
+        self.established.insert(group, (recoveries, now));
+    }
+
+    pub fn contains(&self, group: GroupId) -> bool {
+        self.newer.contains_key(&group) || self.objections.contains_key(&group)
+    }
+
+    pub fn newer_groups(&self) -> impl Iterator<Item = GroupId> {
+        self.newer.keys().copied()
+    }
+
+    pub fn first_objection(&self) -> Option<String> {
+        self.objections.values().next().map(|(objection, _)| objection.clone())
+    }
+
+    /// Whether a later recovery than this node's replica follows has a leader and several voters.
+    pub fn is_superseded(&self, group: GroupId, history: &LeaderHistory) -> bool {
+        history.recoveries(group.0).zip(self.established.get(&group)).is_some_and(|(own, (theirs, _))| own < *theirs)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_objection_expires_only_while_the_process_runs() {
+        for (pause_s, running_s, is_kept) in [(0, 4, true), (0, 6, false), (60, 4, true), (60, 6, false)] {
+            let (start, mut disputes) = (Instant::now(), Disputes::default());
+            let mut history = LeaderHistory::new([].into_iter(), TTL, start);
+            disputes.note_newer(GroupId(0), start);
+            for second in pause_s..=pause_s + running_s {
+                history.note_time(start + Duration::from_secs(second));
+                disputes.expire(&history);
+            }
+            assert_eq!(disputes.contains(GroupId(0)), is_kept, "{pause_s}, {running_s}");
+        }
+    }
+}
