@@ -347,7 +347,7 @@ fn an_earlier_quorum_serves_nothing_beside_a_recovery_with_voters_which_is_given
     assert!(discard(&cluster, recovered, &group, 5).contains("still follow this recovery"));
     cluster.stop(follower);
     fifth.stop(0);
-    discard(&fifth, 0, &group, 0);
+    assert!(discard(&fifth, 0, &group, 0).contains(&format!("node {follower}")));
     [recovered, follower].into_iter().for_each(|node| _ = discard(&cluster, node, &group, 0));
     [recovered, follower].into_iter().for_each(|node| cluster.start(node, &[]));
     fifth.start(0, &[]);

@@ -60,6 +60,9 @@ pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<Vec
             return Err(refusal(group, objection));
         }
     }
+    for &group in &groups {
+        warn_of_other_voters(group, &*host_of(&root, group)?, &replies);
+    }
     // These come first: after a crash, the node must not start with them alone.
     groups.splice(..0, split_off);
     for group in &groups {
@@ -86,6 +89,21 @@ fn split_from(group: GroupId, own: Option<(Term, Vec<Member>)>, names: &[&str], 
     let voters = Vec::from_iter(led.filter_map(|it| it["voters"].as_array()).flatten());
     let is_foreign = members.iter().all(|member| voters.iter().all(|voter| **voter != member.id.0));
     parents.max().filter(|_| recoveries(term) == 0 && !voters.is_empty() && is_foreign)
+}
+
+/// They could form a quorum of the recovery again.
+fn warn_of_other_voters(group: GroupId, replica: &dyn Host, replies: &[Value]) {
+    let (Ok(record), Ok(members)) = (RaftStore::peek_record(&replica.fs()), stored_members(replica)) else { return };
+    let running = replies.iter().filter_map(|reply| reply[group.to_string()]["voters"].as_array());
+    let is_kept = |member: &Member| running.clone().flatten().any(|voter| *voter == member.id.0);
+    let others = members.iter().filter(|it| it.is_voter && it.id != record.id && !is_kept(it));
+    let nodes = Vec::from_iter(others.map(|member| format!("node {}", member.node))).join(", ");
+    if recoveries(record.hard_state.term) > 0 && !nodes.is_empty() {
+        exit::warn(&format!(
+            "this recovery of group {group} has other voters ({nodes}). Run this command on each before it starts again, or \
+             the recovery returns, and replaces the side that you keep"
+        ));
+    }
 }
 
 /// Whether running nodes follow this replica's recovery, while others do not.

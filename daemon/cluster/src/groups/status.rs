@@ -9,6 +9,7 @@ use corering_groups::report::{Order, Policy};
 use corering_groups::{GroupHealth, GroupId, Groups, View};
 
 use super::commands::has_replicas_to_move;
+use super::kept_entries::recoveries;
 use crate::health::nodes_shutting_down;
 use crate::node::Node;
 use crate::node_info::is_drained;
@@ -89,6 +90,7 @@ pub(crate) fn add_groups(report: &mut ClusterReport, node: &Node, damaged: &[(No
     report.groups = health.iter().map(|group| describe_group(&view, &orders, group)).collect();
     report.warnings.extend(shortage.into_iter().chain(unequal_settings(&view, groups.policy(&view))));
     report.warnings.extend(groups.full_nodes(&view).into_iter().map(describe_full));
+    report.warnings.extend(overlaps(&view));
     report.warnings.extend(groups.refused_splits(&view).into_iter().map(str::to_owned));
     let describe_link = |(node, other)| match node == other {
         true => format!("no other node can connect to node {node}, although it is running"),
@@ -157,6 +159,18 @@ pub(crate) fn zone_warning(layout: &Layout) -> Option<String> {
         .then(|| format!("{count} of {} groups have their quorum in a single zone", layout.groups.len()))
 }
 
+/// A warning for each group that lies within the slots of a recovered group's leader.
+fn overlaps(view: &View) -> impl Iterator<Item = String> {
+    view.groups.iter().zip(view.groups.keys().skip(1)).filter_map(|((parent, group), child)| {
+        (group.leader.is_some() && recoveries(group.term) > 0 && group.slots.contains(child.0)).then(|| {
+            format!(
+                "the groups {parent} and {child} both have slot {child}, with different data, so clients can get either: see \
+                 \"Overlapping groups\" in docs/groups-operations.md"
+            )
+        })
+    })
+}
+
 fn unequal_settings(view: &View, applied: Policy) -> Vec<String> {
     let values = |it: Policy| [it.replicas as u64, it.groups_per_node as u64, it.rebuild_after.as_secs()];
     let warning = |(at, name): (usize, &str)| {
@@ -196,4 +210,27 @@ pub(crate) fn progress(view: &View, group: GroupId) -> impl Iterator<Item = Stri
         let progress = TransferProgress { bytes_done: transfer.bytes_done, bytes_total: transfer.bytes_total };
         Some(format!("node {node} has received {}", describe(progress)))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_engine::raft::Term;
+    use corering_engine::replication::TERM_GAP;
+    use corering_groups::GroupView;
+
+    use super::*;
+
+    #[test]
+    fn only_a_recovered_leader_that_lacks_a_split_overlaps() {
+        let [lower, upper] = SlotRange::ALL.halves().unwrap();
+        for (slots, term, count) in [(SlotRange::ALL, TERM_GAP, 1), (SlotRange::ALL, 2, 0), (lower, TERM_GAP, 0)] {
+            let mut view = View::default();
+            for (slots, term) in [(slots, Term(term)), (upper, Term(2))] {
+                let (leader, members) = (Some(NodeId(0)), Default::default());
+                let group = GroupView { slots, term, is_established: true, leader, members, table_bytes: 0 };
+                view.groups.insert(GroupId::of(slots), group);
+            }
+            assert_eq!(overlaps(&view).count(), count, "{slots}, {term}");
+        }
+    }
 }

@@ -196,9 +196,10 @@ pub(super) fn is_recovered(group: GroupId, replies: &[Value]) -> bool {
 
 pub(super) fn describe_missed_split(parent: GroupId) -> String {
     format!(
-        "it has split from group {parent}, but the running nodes follow a recovery of that group that lacks this split, and so \
-         may lack its writes. To keep them, follow \"Keeping newer entries\" in docs/groups-operations.md for both halves. To lose them, run \
-         `corering cluster discard DIR --group {parent} --discard-newer` here"
+        "it has split from group {parent}, but the running nodes follow a recovery of that group that lacks this split. If it has \
+         split from a recovery that you give up, run `corering cluster discard DIR --group {parent} --discard-newer` here. \
+         Otherwise it has writes that they lack: keep this directory, and recover group {parent} from a replica that has the \
+         split, or restore a backup. Never recover this group without its parent"
     )
 }
 

@@ -36,8 +36,8 @@ use crate::protocol::Refusal;
 use crate::tls::Fingerprint;
 
 const HAS_LEADER: &str = "has not lost its quorum";
-const SUPERSEDED: &str = ". The recovery has gained voters, so the earlier ones do not serve the group while it runs. Remove their \
-                          nodes, or see \"Giving up a recovery\" in docs/groups-operations.md";
+const SUPERSEDED: &str = ". The recovery has gained voters, so the earlier ones do not serve the group while it runs. Either side \
+                          may have writes that the other lacks: to choose one, see \"A lost quorum\" in docs/groups-operations.md";
 const WORKING_TOO: &str = "(these groups work too: ";
 /// So that they fit into a message. One objection is enough.
 const NAMED_MAX: usize = 64;
@@ -245,8 +245,8 @@ impl Takeovers {
         (!names.is_empty()).then(|| {
             format!(
                 "{own} has newer entries than the recovered replica, in the groups {names}. To keep them, follow \
-                 \"Keeping newer entries\" in docs/groups-operations.md. To lose them, stop the recovered node, and repeat \
-                 `corering cluster alone` with `--discard-newer`"
+                 \"Keeping newer entries\" in docs/groups-operations.md. To lose them, stop {own}, and run \
+                 `corering cluster discard` for those groups there, with `--discard-newer`"
             )
         })
     }
