@@ -161,13 +161,12 @@ pub(crate) fn zone_warning(layout: &Layout) -> Option<String> {
 
 /// A warning for each group that lies within the slots of a recovered group's leader.
 fn overlaps(view: &View) -> impl Iterator<Item = String> {
-    view.groups.iter().zip(view.groups.keys().skip(1)).filter_map(|((parent, group), child)| {
-        (group.leader.is_some() && recoveries(group.term) > 0 && group.slots.contains(child.0)).then(|| {
-            format!(
-                "the groups {parent} and {child} both have slot {child}, with different data, so clients can get either: see \
-                 \"Overlapping groups\" in docs/groups-operations.md"
-            )
-        })
+    let led = view.groups.iter().zip(view.groups.keys().skip(1)).filter(|((_, group), _)| group.leader.is_some());
+    led.filter(|((_, group), child)| recoveries(group.term) > 0 && group.slots.contains(child.0)).map(|((parent, _), child)| {
+        format!(
+            "the groups {parent} and {child} both have slot {child}, with different data, so clients can get either: see \
+             \"Overlapping groups\" in docs/groups-operations.md"
+        )
     })
 }
 
