@@ -13,7 +13,7 @@ use corering_engine::event::Event;
 use corering_engine::mailbox::Mailbox;
 use corering_engine::raft::{FeatureLevel, LogIndex, Member, RaftGroup, RaftNode, RaftStatus, ReplicaId, Term};
 use corering_engine::replication::format::split::SplitEntry;
-use corering_engine::replication::{TERM_GAP, serve_snapshot};
+use corering_engine::replication::serve_snapshot;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::{Executor, LocalFuture};
 use corering_engine::slots::{SLOTS, SlotRange};
@@ -171,7 +171,7 @@ impl Groups {
         let root = (GroupId::ROOT, self.root.raft.status().term);
         let view = self.view.lock();
         let terms = view.groups.iter().map(|(id, group)| (*id, group.term)).chain([root]);
-        terms.map(|(id, term)| (id, term.0 / TERM_GAP)).filter(|(_, count)| *count > 0).collect()
+        terms.map(|(id, term)| (id, crate::recoveries(term))).filter(|(_, count)| *count > 0).collect()
     }
 
     /// Whether a group with these slots may lose or discard a replica (law 20).

@@ -61,4 +61,4 @@ pub use replica::{Ended, LocalReplica};
 pub use root_health::{Findings, RootHealth};
 pub use slot_map::{GroupId, SlotMap};
 pub use tasks::{join_all, timeout};
-pub use view::{GroupView, View};
+pub use view::{GroupView, View, recoveries};

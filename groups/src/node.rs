@@ -12,7 +12,7 @@ use arc_swap::{ArcSwap, Guard};
 use corering_engine::backup::BackupStats;
 use corering_engine::event::Event;
 use corering_engine::raft::{Member, RaftGroup as _, RaftOptions, ReplicaId, Term};
-use corering_engine::replication::{TERM_GAP, until_next_period};
+use corering_engine::replication::until_next_period;
 use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_engine::runtime::{Clock, Executor, Host, LocalFuture, ShardMain};
 use corering_engine::{Error, Options, Pending, Result};
@@ -26,7 +26,7 @@ use crate::hosting::{self, Hosted};
 use crate::links::Links;
 use crate::report::{NodeReport, Obstacles, Order, ReplicaReport};
 use crate::stream::Streams;
-use crate::{GroupId, Leader, LocalReplica, SlotMap, View};
+use crate::{GroupId, Leader, LocalReplica, SlotMap, View, recoveries};
 
 /// A node counts as silent after this many failover timeouts without a report. It sends two in each.
 pub(crate) const SILENT_AFTER: u64 = 4;
@@ -299,9 +299,9 @@ impl Groups {
 
     /// This node's clients must stay on the side of its own replica.
     fn follows_disputed_recovery(&self, theirs: &ReplicaReport) -> bool {
-        let (group, recoveries) = (GroupId::of(theirs.slots), theirs.term.0 / TERM_GAP);
-        recoveries > 0
-            && self.data_replica(group).is_some_and(|own| own.raft.status().term.0 / TERM_GAP < recoveries)
+        let (group, count) = (GroupId::of(theirs.slots), recoveries(theirs.term));
+        count > 0
+            && self.data_replica(group).is_some_and(|own| recoveries(own.raft.status().term) < count)
             && self.env.is_disputed(group)
     }
 

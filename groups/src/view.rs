@@ -13,6 +13,11 @@ use corering_engine::slots::SlotRange;
 use crate::report::{Membership, NodeReport, Obstacles, ReplicaReport};
 use crate::{GroupId, SlotMap};
 
+/// How often a group was recovered before this term.
+pub fn recoveries(term: Term) -> u64 {
+    term.0 / TERM_GAP
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct View {
     /// The last report of each node, and its arrival by the monotonic clock, in nanoseconds.
@@ -36,7 +41,7 @@ pub struct GroupView {
 impl GroupView {
     /// Whether it has a leader and was never recovered, so that it cannot have missed a split.
     fn has_original_leader(&self) -> bool {
-        self.leader.is_some() && self.term.0 < TERM_GAP
+        self.leader.is_some() && recoveries(self.term) == 0
     }
 }
 
@@ -70,7 +75,7 @@ impl View {
         let reports = self.nodes.iter().filter(|(node, _)| !silent.contains(node)).map(|(_, (report, _))| report);
         let running = |id| reports.clone().flat_map(|it| &it.replicas).filter(move |it| GroupId::of(it.slots) == id);
         let mut regained = Vec::new();
-        for (id, group) in self.groups.iter_mut().filter(|(_, it)| it.leader.is_none() && it.term.0 >= TERM_GAP) {
+        for (id, group) in self.groups.iter_mut().filter(|(_, it)| it.leader.is_none() && recoveries(it.term) > 0) {
             let Some(term) = running(*id).map(|it| it.term).max() else { continue };
             if term.0 + TERM_GAP / 2 < group.term.0 || running(*id).any(|it| it.leads.is_some()) {
                 let slots = running(*id).map(|it| it.slots).min_by_key(|slots| slots.end()).unwrap_or(group.slots);

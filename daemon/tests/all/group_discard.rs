@@ -41,7 +41,7 @@ fn log_of_failure(cluster: &mut Cluster, node: usize) -> String {
 }
 
 fn items<'a>(value: &'a Value, name: &str) -> &'a [Value] {
-    if let Value::Array(items) = field(value, name) { items } else { &[] }
+    field(value, name).as_array().unwrap_or_default()
 }
 
 fn reply(cluster: &Cluster, node: usize, command: &str) -> Option<String> {

@@ -15,11 +15,12 @@ use super::splits::{check_keys, check_replicas_on, write_keys};
 use crate::report::Order;
 use crate::{Config, GroupId};
 
+fn retain_nothing(config: &mut Config) {
+    (config.raft.retained_memory_bytes, config.raft.retained_disk_bytes) = (0, 0);
+}
+
 /// Splits while a follower is down. `spoil` must make its replica unusable.
 fn check_rebuilt(seed: u64, spoil: fn(&Rc<Cluster>, NodeId)) {
-    let retain_nothing = |config: &mut Config| {
-        (config.raft.retained_memory_bytes, config.raft.retained_disk_bytes) = (0, 0);
-    };
     with_cluster(seed, 3, Link::RELIABLE, retain_nothing, |cluster| {
         write_keys(cluster, 1);
         cluster.split_into(1);
@@ -47,9 +48,6 @@ fn check_rebuilt(seed: u64, spoil: fn(&Rc<Cluster>, NodeId)) {
 fn a_disputed_replica_is_neither_replaced_nor_deleted() {
     for_each_seed(0..2, |seed| {
         for is_removed in [false, true] {
-            let retain_nothing = |config: &mut Config| {
-                (config.raft.retained_memory_bytes, config.raft.retained_disk_bytes) = (0, 0);
-            };
             with_cluster(seed, 4, Link::RELIABLE, retain_nothing, |cluster| {
                 write_keys(cluster, 1);
                 cluster.split_into(1);

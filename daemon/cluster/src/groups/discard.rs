@@ -9,10 +9,10 @@ use corering_engine::raft::{Member, Term};
 use corering_engine::replication::{last_entry, stored_slots};
 use corering_engine::runtime::Host;
 use corering_exec::exit::{self, Failure};
-use corering_groups::{GroupId, delete_replica};
+use corering_groups::{GroupId, delete_replica, recoveries};
 use serde_json::Value;
 
-use super::kept_entries::{KeptEntries, recoveries};
+use super::kept_entries::KeptEntries;
 use super::recovery::{group_directories, host_of, lock_grown_node, named_groups};
 use super::survey::{ask_nodes, describe_missed_split, is_recovered, owner_of, stored_members, stored_peers};
 use crate::identity::NodeIdentity;
@@ -51,11 +51,6 @@ pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<Vec
     }
     groups.retain(|group| !split_off.contains(group));
     for &group in &groups {
-        if has_running_follower(group, &*host_of(&root, group)?, &identity, &replies) {
-            let objection = "running nodes still follow this recovery, and would rebuild the replica from it. Stop all of them \
-                             first, then run this command on each, and then start them";
-            return Err(refusal(group, objection));
-        }
         if let Some(objection) = objection(group, &*host_of(&root, group)?, &identity, &replies, discard_newer) {
             return Err(refusal(group, objection));
         }
@@ -139,7 +134,12 @@ fn objection(
         last.as_ref().is_some_and(|last| kept.protects(group.0, recovery, last.log_id))
             || kept.protects_kept(group.0, recovery, &identity.kept_entries)
     };
-    if leaders.is_empty() {
+    if has_running_follower(group, replica, identity, replies) {
+        Some(
+            "running nodes still follow this recovery, and would rebuild the replica from it. Stop all of them first, then run \
+             this command on each, and then start them",
+        )
+    } else if leaders.is_empty() {
         Some(
             "it may be the last, because no running node knows another leader. Start the nodes whose replicas are to stay",
         )

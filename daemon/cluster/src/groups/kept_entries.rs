@@ -5,13 +5,8 @@
 use std::collections::BTreeMap;
 
 use corering_engine::raft::{LogId, LogIndex, Term};
-use corering_engine::replication::TERM_GAP;
+use corering_groups::recoveries;
 use serde_json::{Value, json};
-
-/// How often a group was recovered before this term.
-pub(super) fn recoveries(term: Term) -> u64 {
-    term.0 / TERM_GAP
-}
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct KeptEntries {
@@ -108,6 +103,8 @@ fn merge_highest<K: Ord, V: Ord + Copy>(own: &mut BTreeMap<K, V>, other: BTreeMa
 
 #[cfg(test)]
 mod tests {
+    use corering_engine::replication::TERM_GAP;
+
     use super::*;
 
     fn entry(term: u64, index: u64) -> LogId {

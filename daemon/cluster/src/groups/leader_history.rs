@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use corering_engine::raft::{Member, ReplicaId, Term};
-
-use super::kept_entries::recoveries;
+use corering_groups::recoveries;
 
 /// A longer gap between two observations means that the process was paused.
 const PAUSE_MIN: Duration = Duration::from_secs(1);

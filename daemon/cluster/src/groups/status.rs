@@ -6,10 +6,9 @@ use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
 use corering_groups::placement::Layout;
 use corering_groups::report::{Order, Policy};
-use corering_groups::{GroupHealth, GroupId, Groups, View};
+use corering_groups::{GroupHealth, GroupId, Groups, View, recoveries};
 
 use super::commands::has_replicas_to_move;
-use super::kept_entries::recoveries;
 use crate::health::nodes_shutting_down;
 use crate::node::Node;
 use crate::node_info::is_drained;

@@ -17,10 +17,9 @@ use corering_engine::runtime::Host;
 use corering_engine::runtime::net::connect;
 use corering_engine::runtime::peers::NodeId;
 use corering_exec::exit::{self, Failure};
-use corering_groups::{GroupId, LocalReplica};
+use corering_groups::{GroupId, LocalReplica, recoveries};
 use serde_json::{Value, json};
 
-use super::kept_entries::recoveries;
 use super::takeover::KEPT_ENTRIES_MAX;
 use crate::identity::NodeIdentity;
 use crate::listener::set_timeouts;

@@ -18,12 +18,12 @@ use corering_engine::raft::store::RaftStore;
 use corering_engine::raft::{LogId, LogIndex, RaftGroup as _, Term};
 use corering_engine::replication::{is_half_done, last_entry};
 use corering_engine::runtime::Host;
-use corering_groups::GroupId;
+use corering_groups::{GroupId, recoveries};
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
 use super::disputes::Disputes;
-use super::kept_entries::{KeptEntries, recoveries};
+use super::kept_entries::KeptEntries;
 use super::leader_history::{LeaderHistory, Lineage, Verdict};
 use super::recovery::stored_replicas;
 use super::survey::stored_members;
@@ -388,8 +388,8 @@ pub(crate) fn objection(node: &Node, key: &Fingerprint, message: &Value) -> Opti
         return None;
     }
     let (takeovers, mut kept) = (&node.peers.takeovers, KeptEntries::from_json(&message["kept_entries"]));
-    let led: Vec<(u16, u64)> = serde_json::from_value(message["leads_recovered"].clone()).unwrap_or_default();
-    for (group, recoveries) in led {
+    let established: Vec<(u16, u64)> = serde_json::from_value(message["leads_recovered"].clone()).unwrap_or_default();
+    for (group, recoveries) in established {
         takeovers.disputes.lock().note_established(GroupId(group), recoveries, Instant::now());
     }
     // This node may have met the follower of another recovery before it got its replica.
