@@ -203,7 +203,7 @@ impl Groups {
         if plan.is_empty() && is_whole && in_force.is_empty() {
             plan.extend(leader.filter(|order| !matches!(order, Order::Lead { to, .. } if view.has_unready_voter(*to))));
         }
-        plan.retain(|order| !in_force.contains(order));
+        plan.retain(|order| !in_force.contains(order) && !self.awaits_recovery(view, *order));
         plan
     }
 
@@ -247,6 +247,7 @@ impl Groups {
         let layout = self.layout(&view);
         let is_recent = |at_ns: u64| now_ns - at_ns < ORDER_TIMEOUT * self.failover_ns();
         let unfit = [self.nodes_with_faulty_disks(), self.distant_nodes()].concat();
+        let held = Vec::from_iter(self.orders().into_iter().filter(|order| self.awaits_recovery(&view, *order)));
         let in_force = {
             let mut balancer = self.balancer.lock();
             balancer.requested.retain(|slots| view.groups.values().any(|group| group.slots == *slots));
@@ -255,6 +256,7 @@ impl Groups {
             balancer.recent.retain(|(order, at_ns)| now_ns - at_ns < pause(order) * self.failover_ns());
             let is_up = |node: &NodeId| self.is_reporting(&view, *node) && !unfit.contains(node);
             balancer.orders.retain(|(order, at_ns)| stays_in_force(&view, &layout, *order, is_recent(*at_ns), is_up));
+            balancer.orders.retain(|(order, _)| !held.contains(order));
             balancer.orders()
         };
         let (plan, are_links_whole) = (self.plan(&view, &in_force), self.broken_links().is_empty());

@@ -187,6 +187,11 @@ impl Groups {
         self.is_stopping.load(Ordering::Relaxed) || hosted.get(&group).is_some_and(|hosted| hosted.slots.is_some())
     }
 
+    /// The slots of this node's whole replicas of data groups, open or not.
+    pub fn kept_slots(&self) -> Vec<SlotRange> {
+        self.hosted.lock().values().filter_map(|hosted| hosted.slots).collect()
+    }
+
     async fn host_replica(&self, group: GroupId, is_whole: bool, executor: &Rc<dyn Executor>) -> Result<()> {
         if !is_whole {
             if !self.may_discard(group, &**executor).await {

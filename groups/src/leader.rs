@@ -33,6 +33,7 @@ use crate::maintenance::Maintenance;
 use crate::members::{Step, next_step, without_strays, without_surplus};
 use crate::participant::{Drafts, Participant};
 use crate::placement::NodeState;
+use crate::recovery::describe_pending;
 use crate::report::Order;
 use crate::snapshots::SnapshotRequest;
 use crate::tasks::run_each;
@@ -264,7 +265,11 @@ impl Groups {
         if !is_ordered && leader.split_refusal.lock().is_none() {
             return false;
         }
-        match self.env.check_split(leader) {
+        let check = match &self.awaited_nodes(leader.group, &leader.raft.status())[..] {
+            [] => self.env.check_split(leader),
+            nodes => SplitCheck::Refused(describe_pending(&[leader.group], nodes)),
+        };
+        match check {
             SplitCheck::Allowed => *leader.split_refusal.lock() = None,
             SplitCheck::Undecided => return false,
             SplitCheck::Refused(reason) => {
@@ -334,9 +339,6 @@ impl Groups {
                 self.env.on_failure(leader.group, error);
                 break;
             }
-            if self.env.is_superseded(leader.group) {
-                break;
-            }
             leader.drop_abandoned_capture(self.failover_ns());
             leader.drop_abandoned_snapshots();
             if !self.may_change_members(leader.client.slots()) || leader.raft.is_changing_members() {
@@ -376,10 +378,14 @@ impl Groups {
                 without_surplus(&status, replicas, |node| layout.state(node) == NodeState::Leaving, is_fit)
                     .or(cleaned.filter(|_| stray_ticks > STRAY_TICKS))
             };
+            let is_held = |members: &[Member]| {
+                members.iter().any(|it| it.is_voter && it.id != status.id)
+                    && !self.awaited_nodes(leader.group, &status).is_empty()
+            };
             match step.or_else(|| unordered().map(Step::Change)) {
                 Some(Step::Transfer(to)) if !leader.is_backing_up() => return Resignation::Transfer(Some(to)),
                 // If Raft rejects it, the next round tries again.
-                Some(Step::Change(members)) if status.term == leader.term => {
+                Some(Step::Change(members)) if status.term == leader.term && !is_held(&members) => {
                     drop(leader.raft.change_members(&status, members))
                 }
                 Some(Step::Transfer(_) | Step::Change(_)) | None => {}

@@ -85,14 +85,14 @@ pub trait Environment: Send + Sync {
         SplitCheck::Allowed
     }
     /// Whether running nodes follow a recovery of the group that this node does not accept. Its replica is then
-    /// kept, whatever a leader says: a node that both sides accept can come to lead either.
+    /// kept, whatever a leader says.
     fn is_disputed(&self, _group: GroupId) -> bool {
         false
     }
-    /// Whether a running node leads a later recovery of the data group, with several voters. This node's replica
-    /// then serves nothing, even if it is elected.
-    fn is_superseded(&self, _group: GroupId) -> bool {
-        false
+    /// Whether this other member of the root group has passed this node's latest health check. It fails those while it
+    /// does not accept a recovery on this node.
+    fn passes_health_checks(&self, _member: &Member) -> bool {
+        true
     }
     /// A replica of a data group cannot continue, for example because its disk has failed.
     fn on_failure(&self, group: GroupId, error: Error);
@@ -321,6 +321,7 @@ impl Groups {
             self.start_replicas();
             let members = self.root.raft.status().members;
             self.forget_absent_nodes(&members);
+            self.hold_recoveries();
             self.exchange_link_states(&members);
             if self.root.leader().is_some() {
                 self.balance();

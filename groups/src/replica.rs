@@ -96,6 +96,7 @@ impl LocalReplica {
         let slots = stored_slots(&host.fs()).or_else(|error| raft.quarantine_cause().map(|_| None).ok_or(error))?;
         let reads = ReplicaReads::new(&host, Arc::clone(&raft) as _, Arc::clone(&peers));
         let monitor = HealthMonitor::new(&host, Arc::clone(&raft) as _, peers, options);
+        monitor.hold_promotions(slots.is_some() && crate::recovery::is_recovered_alone(&raft.status()));
         let state = Mutex::new(ReplicaState { slots, client: None, leader: None });
         let (stop, is_superseded, acknowledgements) = Default::default();
         let local = LocalReplica {
@@ -224,14 +225,7 @@ impl Groups {
                     local.stop.wait().await;
                     None
                 };
-                let follow = async {
-                    let followed = replica.follow_or_split().await;
-                    if let Ok(Followed::Elected(term)) = followed {
-                        self.wait_while_superseded(local, term, &**executor).await;
-                    }
-                    Some(followed)
-                };
-                match or(stopped, follow).await {
+                match or(stopped, async { Some(replica.follow_or_split().await) }).await {
                     Some(Ok(Followed::Split(split))) => {
                         break self.apply_split(local, replica, &split, executor).await?;
                     }
@@ -256,16 +250,6 @@ impl Groups {
             }
         }
         Ok(Ended::Stopped)
-    }
-
-    /// Also returns when this replica no longer leads in `term`.
-    async fn wait_while_superseded(&self, local: &LocalReplica, term: Term, executor: &dyn Executor) {
-        while self.env.is_superseded(local.group)
-            && let status = local.raft.status()
-            && (status.term, status.leader) == (term, Some(status.id))
-        {
-            executor.sleep(self.tick()).await;
-        }
     }
 
     async fn apply_split(

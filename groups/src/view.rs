@@ -11,12 +11,7 @@ use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
 
 use crate::report::{Membership, NodeReport, Obstacles, ReplicaReport};
-use crate::{GroupId, SlotMap};
-
-/// How often a group was recovered before this term.
-pub fn recoveries(term: Term) -> u64 {
-    term.0 / TERM_GAP
-}
+use crate::{GroupId, SlotMap, recoveries};
 
 #[derive(Clone, Debug, Default)]
 pub struct View {
@@ -83,8 +78,13 @@ impl View {
                 (group.term, group.slots) = (term, slots);
             }
         }
-        let is_given_up =
-            |id: &GroupId| self.owner_of(*id).is_some() || regained.iter().any(|slots| slots.contains(&id.0));
+        let is_discarded = |id: GroupId| {
+            self.groups.range(..id).next_back().is_some_and(|(_, it)| it.leader.is_some() && it.slots.contains(id.0))
+                && self.nodes.keys().all(|node| self.replica(*node, id).is_none())
+        };
+        let is_given_up = |id: &GroupId| {
+            self.owner_of(*id).is_some() || regained.iter().any(|slots| slots.contains(&id.0)) || is_discarded(*id)
+        };
         let gone = self.groups.keys().copied().filter(|id| is_given_up(id) && running(*id).next().is_none());
         for id in Vec::from_iter(gone) {
             self.groups.remove(&id);
@@ -183,6 +183,18 @@ mod tests {
             assert_eq!(view.groups.contains_key(&GroupId::of(upper)), !silent.contains(&2), "{case}");
             assert_eq!(view.groups[&GroupId(0)].leader, Some(NodeId(silent.is_empty().into())), "{case}");
         }
+    }
+
+    #[test]
+    fn a_split_that_a_recovery_has_missed_is_forgotten_once_no_node_has_it() {
+        let ([lower, upper], mut view) = (SlotRange::ALL.halves().unwrap(), View::default());
+        report_slots(&mut view, 1, upper, 2, false);
+        report(&mut view, 0, TERM_GAP, true);
+        view.forget_silent(&[NodeId(1)]);
+        assert_eq!(view.slot_map().ranges(), [lower, upper]);
+        report(&mut view, 1, TERM_GAP, false);
+        view.forget_silent(&[]);
+        assert_eq!(view.slot_map().ranges(), [SlotRange::ALL]);
     }
 
     #[test]

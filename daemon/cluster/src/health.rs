@@ -210,17 +210,13 @@ pub(super) fn unfit_leaders(node: &Node) -> Vec<String> {
     warnings
 }
 
-/// Warnings for the status about the nodes, including this one, that put off a recovery.
+/// Warnings for the status about the nodes, including this one, that put off a recovery, or whose own waits.
 pub(super) fn recovery_conflicts(node: &Node) -> impl Iterator<Item = String> {
     let peers = node.peers.others().into_iter().map(|(_, info)| node.peers.peer(&info.key));
-    let reported = peers.filter_map(|peer| match peer.unreachable {
-        Some(refusal) => takeover::reports_earlier_quorum(&refusal).then_some(refusal),
-        None => peer.recovery_conflict,
-    });
+    let reported = peers.filter(|peer| peer.unreachable.is_none()).filter_map(|peer| peer.recovery_conflict);
     let mut all = Vec::from_iter(reported.chain(node.peers.takeovers.describe_conflict(node)));
-    all.sort_by_key(|text| (text.len(), text.clone()));
-    // A refusal may wrap this node's own objection.
-    all.dedup_by(|later, earlier| later.ends_with(&*earlier));
+    all.sort();
+    all.dedup();
     all.into_iter()
 }
 

@@ -80,7 +80,7 @@ pub struct PeerState {
     pub disk_fault: Option<String>,
     /// The node whose full disk makes one of the peer's data groups refuse writes.
     pub refuses_writes_for: Option<u64>,
-    /// Why it does not accept a recovered node, which may be a third one.
+    /// Why it does not accept a recovered node, which may be a third one, or why its own recovery waits.
     pub(crate) recovery_conflict: Option<String>,
     pub damaged_groups: Vec<GroupId>,
     /// The nodes that are still applying the logs of groups that the peer leads.

@@ -95,7 +95,8 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
     }));
     exit::print(format_args!(
         "This node is now the only voter of the groups {groups}. Writes that it had not received are lost.\n{missing}\
-         Start it, run `corering cluster remove` for each lost node, and never start those again.\n"
+         Start it, run `corering cluster remove` for each lost node, and never start those again.\n\
+         The groups gain further voters once all other nodes are running or removed.\n"
     ))
 }
 

@@ -301,61 +301,87 @@ fn a_group_whose_split_a_recovery_has_missed_is_discarded_only_on_request() {
     assert!(discard(&cluster, 0, "8192", 5).contains("lacks this split"));
     assert!(tool(5, &["cluster", "alone", "--group", "12288"], &[&cluster.dir(0)]).contains("lacks this split"));
     assert!(cluster.dir(0).join("groups/12288/member").exists());
+
+    // The other half is recovered too, while nobody can be asked.
+    cluster.stop(2);
+    alone(&cluster, 0, "12288");
+    cluster.start(0, &[]);
+    let log = log_of_failure(&mut cluster, 2);
+    assert!(log.contains("group 8192 has missed the split of group 12288"), "{log}");
+    let refusal = tool(5, &["cluster", "alone", "--group", "8192", "--discard-newer"], &[&cluster.dir(2)]);
+    assert!(refusal.contains("has missed the split of group 12288"), "{refusal}");
+    cluster.stop(0);
+    cluster.start(2, &[]);
+    run(&cluster, 2, "SET a kept");
     assert!(
-        tool(0, &["cluster", "discard", "--group", "8192", "--discard-newer"], &[&cluster.dir(0)]).contains("12288")
+        tool(0, &["cluster", "discard", "--group", "root,0,8192", "--discard-newer"], &[&cluster.dir(0)])
+            .contains("12288")
     );
+    cluster.start(0, &[]);
+    until("it follows", || reply(&cluster, 0, "GET a").inspect(|it| assert_eq!(it, "kept")).is_some());
+}
+
+/// Node 0 has recovered all groups, and two nodes have joined it. The second is the first of the returned set.
+fn recovery_with_two_learners() -> (Cluster, Cluster) {
+    let mut cluster = two_groups(&["--rebuild-after", "2"]);
+    run(&cluster, 0, "MSET a old b old");
+    recover_node_0(&mut cluster);
+    run(&cluster, 0, "MSET a recovered b recovered");
+    join(&mut cluster, 3, &[]);
+    let mut fifth = Cluster::unstarted(cluster.flags);
+    fifth.start(0, &["--join", &cluster.invitation("invite")]);
+    for dir in [cluster.dir(3), fifth.dir(0)] {
+        until("it has both groups", || {
+            ["00000", "08192"].iter().all(|it| dir.join("groups").join(it).join("member").exists())
+        });
+    }
+    await_status(&cluster, "the recovered groups 0,8192,root keep one voter");
+    (cluster, fifth)
 }
 
 #[test]
-fn an_earlier_quorum_serves_nothing_beside_a_recovery_with_voters_which_is_given_up_as_a_whole() {
-    let mut cluster = two_groups(&["--rebuild-after", "5"]);
-    join(&mut cluster, 3, &[]);
-    let mut placed = None;
-    until("node 3 has a replica", || {
-        admin(&cluster, &["balance"]);
-        placed = items(&cluster.status().unwrap(), "groups").iter().find_map(|group| {
-            let voters = Vec::from_iter(items(group, "voters").iter().map(|it| it.as_integer().unwrap() as usize));
-            (voters.len() == 3 && voters[2] == 3).then(|| (text(field(group, "group")), voters[0], voters[1]))
-        });
-        placed.is_some()
-    });
-    let (group, recovered, old) = placed.unwrap();
-    let (follower, key) = (3 - recovered - old, if group == "0" { "b" } else { "a" });
-    let moved = cluster.dir(follower).join(format!("groups/{group:0>5}"));
-    until("the moved replica is gone", || !moved.exists());
-    run(&cluster, 0, &format!("SET {key} kept"));
-    (0..4).for_each(|node| cluster.nodes[node].take().unwrap().kill());
-    alone(&cluster, recovered, &group);
-    [recovered, follower].into_iter().for_each(|node| cluster.start(node, &[]));
-    run(&cluster, recovered, &format!("SET {key} given-up"));
-    let mut fifth = Cluster::unstarted(cluster.flags);
-    fifth.start(0, &["--join", &cluster.invitation("invite")]);
-    let has_voters = |it: &Value| items(it, "voters").len() == 3 && text(field(it, "group")) == group;
-    until("it gains voters", || cluster.status().is_some_and(|it| items(&it, "groups").iter().any(has_voters)));
+fn a_recovery_keeps_one_voter_until_the_lost_nodes_are_removed_and_is_then_final() {
+    let (mut cluster, mut fifth) = recovery_with_two_learners();
+    let refusal = cluster.run(&["cluster", "split", "0"]).unwrap_err();
+    assert!(refusal.contains("start node 1, node 2, or run `corering cluster remove`"), "{refusal}");
+    until("node 1 is removed", || cluster.run(&["cluster", "remove", "1"]).is_ok());
+    await_status(&cluster, "start node 2, or");
+    // Learners are promoted within a second.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    let status = cluster.status().unwrap();
+    assert_eq!(Vec::from_iter(items(&status, "groups").iter().map(|it| items(it, "voters").len())), [1, 1]);
+    assert_eq!(cluster.roles().iter().filter(|role| *role != "follows").count(), 1, "{:?}", cluster.roles());
+    until("node 2 is removed", || cluster.run(&["cluster", "remove", "2"]).is_ok());
+    await_status(&cluster, "1 of 3 voters can fail");
 
-    [old, 3].into_iter().for_each(|node| cluster.start(node, &[]));
-    for node in 0..4 {
-        until("its status warns", || {
-            let status = corering(&["cluster", "--port", &cluster.port(node).to_string()]).stdout;
-            String::from_utf8_lossy(&status).contains("the earlier ones do not serve the group")
-        });
+    fifth.nodes[0].take().unwrap().kill();
+    [0, 3].into_iter().for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    (1..3).for_each(|node| cluster.start(node, &[]));
+    for command in ["MSET a 1 b 1", "ACL SETUSER removed"] {
+        run(&cluster, 1, command);
     }
-    let mut client = Client::connect(cluster.port(3));
-    until("the earlier quorum refuses", || client.cmd(&format!("GET {key}")).is_error());
-    assert!(client.cmd(&format!("SET {key} lost")).is_error());
-    cluster.stop(recovered);
-    assert!(discard(&cluster, recovered, &group, 5).contains("still follow this recovery"));
-    cluster.stop(follower);
-    fifth.stop(0);
-    assert!(discard(&fifth, 0, &group, 0).contains(&format!("node {follower}")));
-    [recovered, follower].into_iter().for_each(|node| _ = discard(&cluster, node, &group, 0));
-    [recovered, follower].into_iter().for_each(|node| cluster.start(node, &[]));
-    fifth.start(0, &[]);
-    for node in 0..4 {
-        until("it serves", || {
-            reply(&cluster, node, &format!("GET {key}")).inspect(|it| assert_eq!(it, "kept")).is_some()
-        });
+    for group in ["0", "root"] {
+        assert!(discard(&cluster, 0, group, 5).contains("its recovery is final"), "{group}");
     }
+}
+
+#[test]
+fn the_learners_of_a_recovery_that_was_given_up_do_not_replace_the_earlier_quorum() {
+    let (mut cluster, mut fifth) = recovery_with_two_learners();
+    fifth.nodes[0].take().unwrap().kill();
+    [0, 3].into_iter().for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    (1..3).for_each(|node| cluster.start(node, &[]));
+    for command in ["MSET a kept b kept", "ACL SETUSER kept"] {
+        run(&cluster, 1, command);
+    }
+    discard(&cluster, 0, "root,0,8192", 0);
+    cluster.start(0, &[]);
+    await_status(&cluster, "1 of 3 voters can fail");
+    // Both have missed the command.
+    let _running = fifth.launch(0, &[]);
+    let log = log_of_failure(&mut cluster, 3);
+    assert!(log.contains("has not lost its quorum"), "{log}");
+    (0..3).for_each(|node| expect(&mut Client::connect(cluster.port(node)), "MGET a b => kept kept"));
 }
 
 #[test]

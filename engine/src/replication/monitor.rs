@@ -71,6 +71,7 @@ struct OwnHealth {
     refuses_writes_for: Option<NodeId>,
     cannot_flush: bool,
     stopping: Vec<NodeId>,
+    holds_promotions: bool,
 }
 
 impl HealthMonitor {
@@ -171,8 +172,17 @@ impl HealthMonitor {
         self.own.lock().stopping.clone()
     }
 
-    /// The learners that must not be promoted, because they are damaged, or their disks would stop writes.
+    /// While this is set, no learner becomes a voter.
+    pub fn hold_promotions(&self, is_held: bool) {
+        self.own.lock().holds_promotions = is_held;
+    }
+
+    /// The learners that must not be promoted: all while that is held, or else those that are damaged, or whose disks
+    /// would stop writes.
     pub(super) fn unfit_to_vote(&self, status: &RaftStatus) -> Vec<ReplicaId> {
+        if self.own.lock().holds_promotions {
+            return status.members.iter().filter(|member| !member.is_voter).map(|member| member.id).collect();
+        }
         let disks = Disks { status, reports: &self.reports(status) };
         let full = disks.ignored_learners().filter(|learner| disks.is_short(learner));
         full.map(|learner| learner.id).chain(self.damaged(status)).chain(self.group.faulty_disks()).collect()

@@ -159,6 +159,43 @@ fn one_replica_recovers_its_group_despite_a_crash_at_each_write() {
     assert!(points.iter().all(|points| *points > 20));
 }
 
+#[test]
+fn a_recovered_group_neither_gains_voters_nor_splits_while_a_node_is_down() {
+    for_each_seed(0..3, |seed| {
+        with_cluster(
+            seed,
+            4,
+            Link::RELIABLE,
+            |config| config.rebuild_after = FAILOVER,
+            |cluster| {
+                cluster.split_into(1);
+                cluster.settle();
+                let group = || cluster.view().groups.get(&GroupId(0)).cloned();
+                let voters = group().unwrap().members.voters;
+                let down = cluster.node_ids().find(|node| !voters.contains(node)).unwrap();
+                cluster.node_ids().for_each(|node| cluster.crash(node, CrashKind::Machine));
+                let result = start_recovery(cluster);
+                assert!(cluster.world.run_for(5000 * MS).is_ok());
+                result.try_recv().unwrap().unwrap();
+                cluster.crash(FIRST, CrashKind::Machine);
+                voters.iter().for_each(|node| cluster.start(*node));
+                cluster.wait_until("it is recovered", || group().is_some_and(|it| it.members.voters == [FIRST]));
+                cluster.wait_until("the split is refused", || {
+                    let refusal = cluster.root_leader().and_then(|root| root.request_split(SlotRange::ALL).err());
+                    refusal.is_some_and(|it| it.contains(&format!("start node {down},")))
+                });
+                cluster.run_for(60 * FAILOVER);
+                let members = group().unwrap().members;
+                assert_eq!((members.voters, members.learners.len()), (vec![FIRST], 2));
+                cluster.start(down);
+                cluster.wait_until("three voters", || group().is_some_and(|it| it.members.voters.len() == 3));
+                cluster.wait_until("the refusal ends", || cluster.view().split_refusal(SlotRange::ALL).is_none());
+                cluster.split_into(2);
+            },
+        )
+    });
+}
+
 /// A higher level would lock out the nodes that have yet to be upgraded.
 #[test]
 fn a_recovered_group_keeps_its_feature_level() {

@@ -149,6 +149,9 @@ fn balance(node: &Node, is_dry: bool) -> Result<String, Refusal> {
 /// The balancer has no step to take. Says whether that is because all is well.
 fn check_balanced(node: &Node, view: &View) -> Result<String, Refusal> {
     let groups = &node.groups;
+    if let Some(conflict) = health::recovery_conflicts(node).next() {
+        return Err(Refusal::Wait(conflict));
+    }
     check_space(groups, view)?;
     await_reports(groups)?;
     if let Some(order) = groups.plan_without_space_limits(view).first() {
@@ -284,8 +287,10 @@ pub(crate) fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
         if !groups.broken_links().is_empty() {
             left += "; a move over a broken link waits for its repair (see `corering cluster`)";
         }
-        return Err(match groups.space_shortage(&view) {
-            Some(shortage) => unfinished(format!("{shortage}; {left}")),
+        let is_sole_voter = view.groups.values().any(|group| group.members.voters == [number]);
+        let recovery = || health::recovery_conflicts(node).next().filter(|_| is_sole_voter);
+        return Err(match groups.space_shortage(&view).or_else(recovery) {
+            Some(obstacle) => unfinished(format!("{obstacle}; {left}")),
             None => Refusal::Wait(format!("{IN_PROGRESS}{left}")),
         });
     }

@@ -1,7 +1,8 @@
 //! `corering cluster discard`: gives up some replicas of a stopped node, and keeps its others.
 //!
 //! Guards: each group has another leader, as a running node says, so no last replica is lost. Entries
-//! and splits that the leader's recovery has left out are lost only on request.
+//! and splits that the leader's recovery has left out are lost only on request. A recovery with several voters is never given
+//! up, because a quorum of them could return.
 //! Crash leaves: some of the replicas, or a directory without `member`, which the node rebuilds.
 
 use corering_engine::raft::store::RaftStore;
@@ -55,9 +56,6 @@ pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<Vec
             return Err(refusal(group, objection));
         }
     }
-    for &group in &groups {
-        warn_of_other_voters(group, &*host_of(&root, group)?, &replies);
-    }
     // These come first: after a crash, the node must not start with them alone.
     groups.splice(..0, split_off);
     for group in &groups {
@@ -84,21 +82,6 @@ fn split_from(group: GroupId, own: Option<(Term, Vec<Member>)>, names: &[&str], 
     let voters = Vec::from_iter(led.filter_map(|it| it["voters"].as_array()).flatten());
     let is_foreign = members.iter().all(|member| voters.iter().all(|voter| **voter != member.id.0));
     parents.max().filter(|_| recoveries(term) == 0 && !voters.is_empty() && is_foreign)
-}
-
-/// They could form a quorum of the recovery again.
-fn warn_of_other_voters(group: GroupId, replica: &dyn Host, replies: &[Value]) {
-    let (Ok(record), Ok(members)) = (RaftStore::peek_record(&replica.fs()), stored_members(replica)) else { return };
-    let running = replies.iter().filter_map(|reply| reply[group.to_string()]["voters"].as_array());
-    let is_kept = |member: &Member| running.clone().flatten().any(|voter| *voter == member.id.0);
-    let others = members.iter().filter(|it| it.is_voter && it.id != record.id && !is_kept(it));
-    let nodes = Vec::from_iter(others.map(|member| format!("node {}", member.node))).join(", ");
-    if recoveries(record.hard_state.term) > 0 && !nodes.is_empty() {
-        exit::warn(&format!(
-            "this recovery of group {group} has other voters ({nodes}). Run this command on each before it starts again, or \
-             the recovery returns, and replaces the side that you keep"
-        ));
-    }
 }
 
 /// Whether running nodes follow this replica's recovery, while others do not.
@@ -134,7 +117,19 @@ fn objection(
         last.as_ref().is_some_and(|last| kept.protects(group.0, recovery, last.log_id))
             || kept.protects_kept(group.0, recovery, &identity.kept_entries)
     };
-    if has_running_follower(group, replica, identity, replies) {
+    // The log decides, because the term of a replica that has yet to be rebuilt has jumped too.
+    let own_recovery = last.as_ref().map_or(0, |last| recoveries(last.log_id.term));
+    let is_other_side = |(term, kept): &(Term, KeptEntries)| {
+        let origins = kept.origin(group.0, own_recovery).zip(identity.kept_entries.origin(group.0, own_recovery));
+        recoveries(*term) < own_recovery || recoveries(*term) == own_recovery && origins.is_some_and(|(a, b)| a != b)
+    };
+    let voters = stored_members(replica).map_or(0, |members| members.iter().filter(|it| it.is_voter).count());
+    if voters > 1 && leaders.iter().any(is_other_side) {
+        Some(
+            "its recovery is final, because it has gained voters, and the running nodes do not follow it. Stop them, and start \
+             those that do. To continue with the running nodes instead, let this one join them with an empty directory",
+        )
+    } else if has_running_follower(group, replica, identity, replies) {
         Some(
             "running nodes still follow this recovery, and would rebuild the replica from it. Stop all of them first, then run \
              this command on each, and then start them",

@@ -19,8 +19,6 @@ pub(super) struct Disputes {
     newer: BTreeMap<GroupId, Instant>,
     /// The objections after which both nodes go on.
     objections: BTreeMap<GroupId, (String, Instant)>,
-    /// The number of a data group's recovery whose leader has several voters.
-    established: BTreeMap<GroupId, (u64, Instant)>,
 }
 
 impl Disputes {
@@ -28,7 +26,6 @@ impl Disputes {
     pub fn expire(&mut self, history: &LeaderHistory) {
         self.newer.retain(|_, at| history.is_recent(*at, TTL));
         self.objections.retain(|_, (_, at)| history.is_recent(*at, TTL));
-        self.established.retain(|_, (_, at)| history.is_recent(*at, TTL));
     }
 
     pub fn note_newer(&mut self, group: GroupId, now: Instant) {
@@ -37,10 +34,6 @@ impl Disputes {
 
     pub fn note_objection(&mut self, groups: impl Iterator<Item = GroupId>, objection: &str, now: Instant) {
         self.objections.extend(groups.map(|group| (group, (objection.to_owned(), now))));
-    }
-
-    pub fn note_established(&mut self, group: GroupId, recoveries: u64, now: Instant) {
-        self.established.insert(group, (recoveries, now));
     }
 
     pub fn contains(&self, group: GroupId) -> bool {
@@ -53,11 +46,6 @@ impl Disputes {
 
     pub fn first_objection(&self) -> Option<String> {
         self.objections.values().next().map(|(objection, _)| objection.clone())
-    }
-
-    /// Whether a later recovery than this node's replica follows has a leader and several voters.
-    pub fn is_superseded(&self, group: GroupId, history: &LeaderHistory) -> bool {
-        history.recoveries(group.0).zip(self.established.get(&group)).is_some_and(|(own, (theirs, _))| own < *theirs)
     }
 }
 

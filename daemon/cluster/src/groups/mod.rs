@@ -169,8 +169,10 @@ impl Environment for NodeEnvironment {
         self.started.get().is_some_and(|(node, _)| node.peers.takeovers.is_disputed(group))
     }
 
-    fn is_superseded(&self, group: GroupId) -> bool {
-        self.started.get().is_some_and(|(node, _)| node.peers.takeovers.is_superseded(group))
+    fn passes_health_checks(&self, member: &Member) -> bool {
+        let peer =
+            self.started.get().zip(NodeInfo::from_member(member)).map(|((node, _), it)| node.peers.peer(&it.key));
+        peer.is_some_and(|peer| peer.was_checked && peer.unreachable.is_none())
     }
 
     fn on_failure(&self, group: GroupId, error: Error) {

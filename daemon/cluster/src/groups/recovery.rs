@@ -122,6 +122,7 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
     identity.needs_rebuild &= !done.contains(&GroupId::ROOT);
     identity.is_root_discarded &= identity.needs_rebuild;
     identity.save(&mut lock)?;
+    done.iter().try_for_each(|&group| survey.check_slots(group, &*host_of(&dir.host()?, group)?))?;
     Ok(done)
 }
 

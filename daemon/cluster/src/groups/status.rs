@@ -163,8 +163,8 @@ fn overlaps(view: &View) -> impl Iterator<Item = String> {
     let led = view.groups.iter().zip(view.groups.keys().skip(1)).filter(|((_, group), _)| group.leader.is_some());
     led.filter(|((_, group), child)| recoveries(group.term) > 0 && group.slots.contains(child.0)).map(|((parent, _), child)| {
         format!(
-            "the groups {parent} and {child} both have slot {child}, with different data, so clients can get either: see \
-             \"Overlapping groups\" in docs/groups-operations.md"
+            "the recovered group {parent} has missed the split of group {child}, and stops when it meets a replica of that: see \
+             \"A missed split\" in docs/groups-operations.md"
         )
     })
 }

@@ -128,6 +128,25 @@ impl Survey {
         })
     }
 
+    /// Fails if a running node has a group within the slots of this replica, whose whole log is applied.
+    pub fn check_slots(&self, group: GroupId, replica: &dyn Host) -> Result<(), Failure> {
+        let Some(slots) = stored_slots(&replica.fs())? else { return Ok(()) };
+        let child = self.0.iter().find_map(|(node, reply)| {
+            let mut groups = reply.as_ref().ok()?.as_object()?.keys().filter_map(|name| name.parse::<u16>().ok());
+            Some((node, groups.find(|other| *other != group.0 && slots.contains(*other))?))
+        });
+        child.map_or(Ok(()), |(node, child)| {
+            let advice = advise_on_missed_split(group);
+            Err(Failure::new(
+                exit::IN_USE,
+                format!(
+                    "this node is now the only voter of the named groups, but will not run: group {group} has missed the split \
+                     of group {child}, of which node {node} has a replica. {advice}"
+                ),
+            ))
+        })
+    }
+
     /// The nodes that know the split would accept no leader with both halves.
     fn objection_to_missed_split(&self, group: GroupId, slots_end: u16, own_last: LogId) -> Option<String> {
         self.0.iter().find_map(|(node, reply)| {
@@ -193,12 +212,20 @@ pub(super) fn is_recovered(group: GroupId, replies: &[Value]) -> bool {
     replies.iter().filter_map(|reply| reply[group.to_string()]["term"].as_u64()).any(|term| recoveries(Term(term)) > 0)
 }
 
+/// For the node whose recovered replica of `parent` still has the slots of another group.
+pub(super) fn advise_on_missed_split(parent: GroupId) -> String {
+    format!(
+        "If another replica of group {parent} has the split, continue from that one, and run `corering cluster discard DIR \
+         --group {parent}` here. Otherwise see \"A missed split\" in docs/groups-operations.md"
+    )
+}
+
 pub(super) fn describe_missed_split(parent: GroupId) -> String {
     format!(
         "it has split from group {parent}, but the running nodes follow a recovery of that group that lacks this split. If it has \
          split from a recovery that you give up, run `corering cluster discard DIR --group {parent} --discard-newer` here. \
          Otherwise it has writes that they lack: keep this directory, and recover group {parent} from a replica that has the \
-         split, or restore a backup. Never recover this group without its parent"
+         split, or restore a backup"
     )
 }
 

@@ -18,6 +18,7 @@ use corering_engine::raft::store::RaftStore;
 use corering_engine::raft::{LogId, LogIndex, RaftGroup as _, Term};
 use corering_engine::replication::{is_half_done, last_entry};
 use corering_engine::runtime::Host;
+use corering_engine::slots::SlotRange;
 use corering_groups::{GroupId, recoveries};
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
@@ -26,7 +27,7 @@ use super::disputes::Disputes;
 use super::kept_entries::KeptEntries;
 use super::leader_history::{LeaderHistory, Lineage, Verdict};
 use super::recovery::stored_replicas;
-use super::survey::stored_members;
+use super::survey::{advise_on_missed_split, stored_members};
 use crate::control::{ControlEvent, ControlSender};
 use crate::identity::NodeIdentity;
 use crate::node::Node;
@@ -36,8 +37,7 @@ use crate::protocol::Refusal;
 use crate::tls::Fingerprint;
 
 const HAS_LEADER: &str = "has not lost its quorum";
-const SUPERSEDED: &str = ". The recovery has gained voters, so the earlier ones do not serve the group while it runs. Either side \
-                          may have writes that the other lacks: to choose one, see \"A lost quorum\" in docs/groups-operations.md";
+const LACKS_SPLIT: &str = "has missed the split of group ";
 const WORKING_TOO: &str = "(these groups work too: ";
 /// So that they fit into a message. One objection is enough.
 const NAMED_MAX: usize = 64;
@@ -150,9 +150,9 @@ impl Takeovers {
         let (current, mut kept) = (self.current(), self.kept_entries());
         kept.retain_before(|group| current.iter().find(|it| it.group == group).map_or(0, |it| it.recoveries));
         if let Some(node) = self.node.get().and_then(Weak::upgrade) {
-            let leads = |it: &&Lineage| it.voters.len() > 1 && node.groups.local_leader(GroupId(it.group)).is_some();
-            let led = current.iter().filter(|it| it.group != GroupId::ROOT.0).filter(leads);
-            message["leads_recovered"] = json!(Vec::from_iter(led.map(|it| (it.group, it.recoveries))));
+            let is_alone = |slots: &SlotRange| current.iter().any(|it| it.group == slots.start() && it.is_sole_voter);
+            let alone = node.groups.kept_slots().into_iter().filter(is_alone);
+            message["recovered_slots"] = json!(Vec::from_iter(alone.map(|slots| (slots.start(), slots.end()))));
         }
         let name = |it: Lineage| -> Named { (it.group, it.recoveries, it.voters, it.is_sole_voter) };
         message["recovered"] = json!(Vec::from_iter(current.into_iter().map(name)));
@@ -182,14 +182,10 @@ impl Takeovers {
             }
         }
         let Some(((group, leader), others)) = working.split_first() else { return waiting.map(Refusal::Wait) };
-        let mut objection = format!("group {group} {HAS_LEADER}: node {leader} has led it since the recovery");
+        let objection = format!("group {group} {HAS_LEADER}: node {leader} has led it since the recovery");
         // A sole voter stops instead.
         if theirs.iter().any(|it| it.voters.len() > 1 && working.iter().any(|(group, _)| group.0 == it.group)) {
-            let mut disputes = self.disputes.lock();
-            if working.iter().any(|(group, _)| disputes.is_superseded(*group, &history)) {
-                objection += SUPERSEDED;
-            }
-            disputes.note_objection(working.iter().map(|(group, _)| *group), &objection, now);
+            self.disputes.lock().note_objection(working.iter().map(|(group, _)| *group), &objection, now);
         }
         Some(refusal(objection, others.iter().map(|(group, _)| *group)))
     }
@@ -220,16 +216,10 @@ impl Takeovers {
         self.describe_newer_entries(node).map(Refusal::Wait)
     }
 
-    /// Why this node puts off a running node until the operator chooses between them.
+    /// Why this node puts off a running node until the operator chooses between them, or why its own recovery waits.
     pub fn describe_conflict(&self, node: &Node) -> Option<String> {
         let objection = self.disputes.lock().first_objection();
-        objection.or_else(|| self.describe_newer_entries(node))
-    }
-
-    /// See [`corering_groups::Environment::is_superseded`].
-    pub fn is_superseded(&self, group: GroupId) -> bool {
-        let history = self.history.lock();
-        self.disputes.lock().is_superseded(group, &history)
+        objection.or_else(|| self.describe_newer_entries(node)).or_else(|| node.groups.describe_pending_recoveries())
     }
 
     /// See [`corering_groups::Environment::is_disputed`].
@@ -239,7 +229,7 @@ impl Takeovers {
 
     /// Names the groups in which this node has newer entries than any recovered node that is running.
     fn describe_newer_entries(&self, node: &Node) -> Option<String> {
-        let own = node.groups.own_node().map_or_else(|| "this node".to_owned(), |own| format!("node {own}"));
+        let own = own_name(node);
         let groups = Vec::from_iter(self.disputes.lock().newer_groups().take(KEPT_ENTRIES_MAX));
         let names = Vec::from_iter(groups.iter().map(GroupId::to_string)).join(",");
         (!names.is_empty()).then(|| {
@@ -299,15 +289,19 @@ impl Takeovers {
         Some(Refusal::Wait(objection))
     }
 
-    /// Stops this node if the error is a peer's [`objection`] to a group with one voter. With more,
-    /// the earlier quorum stops serving instead.
+    /// Stops this node if the error is a peer's [`objection`] to a group with one voter. With more, the recovery is final.
     pub fn stop_at(&self, peers: &PeerDirectory, error: &io::Error) {
-        let is_refused = |own: &Lineage| {
-            own.voters.len() == 1
-                && error.to_string().starts_with(&format!("group {} {HAS_LEADER}", GroupId(own.group)))
-        };
         let recovered = if error.kind() == io::ErrorKind::PermissionDenied { self.current() } else { return };
-        let Some(group) = recovered.iter().find(|it| is_refused(it)).map(|own| GroupId(own.group)) else { return };
+        let text = error.to_string();
+        let refused_as = |verdict: &str| {
+            let mut alone = recovered.iter().filter(|own| own.voters.len() == 1).map(|own| GroupId(own.group));
+            alone.find(|group| text.starts_with(&format!("group {group} {verdict}")))
+        };
+        if let Some(group) = refused_as(LACKS_SPLIT) {
+            let advice = advise_on_missed_split(group);
+            return self.control.send(ControlEvent::NodeFailed(Error::invalid(format!("{error}. {advice}"))));
+        }
+        let Some(group) = refused_as(HAS_LEADER) else { return };
         // The others forget their refusal when they restart.
         let saved = peers.update_identity(|identity| {
             let mut kept = self.kept_entries.lock();
@@ -317,7 +311,6 @@ impl Takeovers {
         if let Err(failure) = saved {
             tracing::warn!("cannot record that the recovery was refused: {failure}");
         }
-        let text = error.to_string();
         let others = text.split_once(WORKING_TOO).map(|(_, list)| format!(",{}", list.trim_end_matches(')')));
         let groups = format!("{group}{}", others.unwrap_or_default());
         self.control.send(ControlEvent::NodeFailed(Error::invalid(format!(
@@ -329,11 +322,6 @@ impl Takeovers {
             self.dir.display()
         ))));
     }
-}
-
-/// Whether a peer has refused this node for the earlier quorum of a group, which no longer serves.
-pub(crate) fn reports_earlier_quorum(refusal: &str) -> bool {
-    refusal.contains(SUPERSEDED)
 }
 
 /// Adds the further groups that work.
@@ -359,6 +347,22 @@ fn objection_to_late_twin(node: &Node, theirs: &[Lineage]) -> Option<Refusal> {
         (own.voters.len() > 1 && theirs.iter().any(is_twin))
             .then(|| Refusal::Refused(format!("group {} {HAS_LEADER}: node {leader} leads it", replica.group)))
     })
+}
+
+/// Objects if the sender's recovered replica has the slots of a group on this node. Both would serve them.
+fn objection_to_missed_split(node: &Node, message: &Value) -> Option<Refusal> {
+    let theirs: Vec<(u16, u16)> = serde_json::from_value(message["recovered_slots"].clone()).ok()?;
+    node.groups.kept_slots().into_iter().map(GroupId::of).find_map(|child| {
+        let (parent, _) = theirs.iter().find(|(start, end)| *start < child.0 && child.0 < *end)?;
+        Some(Refusal::Refused(format!(
+            "group {parent} {LACKS_SPLIT}{child}, of which {} has a replica",
+            own_name(node)
+        )))
+    })
+}
+
+fn own_name(node: &Node) -> String {
+    node.groups.own_node().map_or_else(|| "this node".to_owned(), |own| format!("node {own}"))
 }
 
 /// Whether the sender of this message follows a recovery of the root group that this node does not.
@@ -388,10 +392,6 @@ pub(crate) fn objection(node: &Node, key: &Fingerprint, message: &Value) -> Opti
         return None;
     }
     let (takeovers, mut kept) = (&node.peers.takeovers, KeptEntries::from_json(&message["kept_entries"]));
-    let established: Vec<(u16, u64)> = serde_json::from_value(message["leads_recovered"].clone()).unwrap_or_default();
-    for (group, recoveries) in established {
-        takeovers.disputes.lock().note_established(GroupId(group), recoveries, Instant::now());
-    }
     // This node may have met the follower of another recovery before it got its replica.
     let led = groups_led_by(node, key);
     takeovers.kept_entries.lock().adopt_origins(&kept, |group| led.contains(&group));
@@ -401,8 +401,8 @@ pub(crate) fn objection(node: &Node, key: &Fingerprint, message: &Value) -> Opti
     if matches!(objection, Some(Refusal::Refused(_))) {
         return objection;
     }
-    let objection = takeovers
-        .objection_to_other_origin(&theirs, &kept)
+    let objection = objection_to_missed_split(node, message)
+        .or_else(|| takeovers.objection_to_other_origin(&theirs, &kept))
         .or_else(|| takeovers.objection_to_outdated(node, &theirs, &kept))
         .or(objection);
     if objection.is_none() {
