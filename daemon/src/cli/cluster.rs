@@ -74,7 +74,7 @@ pub fn command() -> Command {
                 .arg(super::cluster_groups::group_flag())
                 .arg(super::cluster_groups::switch(
                     "skip-damaged-blocks",
-                    "Go on even if locks or other records were lost with a damaged block, or with --group if a Raft log is damaged",
+                    "Go on even if locks or other records were lost with a damaged block, or with --group if a Raft log or a table is damaged",
                 ))
                 .arg(
                     super::cluster_groups::switch("discard-newer", "With --group, also overwrite replicas that have newer entries")

@@ -81,7 +81,7 @@ pub fn damage_largest_table(dir: &Path) {
     std::fs::write(path, bytes).unwrap();
 }
 
-fn shard_tables(cluster: &Cluster, node: usize) -> std::path::PathBuf {
+pub fn shard_tables(cluster: &Cluster, node: usize) -> std::path::PathBuf {
     let shard = corering_engine::layout::ShardPaths::of(corering_engine::ShardId(0));
     cluster.dir(node).join("groups/00000").join(shard.tables)
 }

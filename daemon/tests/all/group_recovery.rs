@@ -14,7 +14,7 @@ use crate::cluster_groups::{admin, expect, text};
 use crate::common::cluster::Cluster;
 use crate::common::{Client, Server, corering, flip_bit, until};
 use crate::group_failures::two_groups;
-use crate::group_operations::{await_status, first_node, join, tool};
+use crate::group_operations::{await_status, damage_largest_table, first_node, join, set_random, shard_tables, tool};
 
 #[test]
 fn a_node_that_could_not_ask_the_others_does_not_overwrite_their_quorum() {
@@ -353,6 +353,20 @@ fn a_damaged_log_is_recovered_only_on_request_and_up_to_the_damage() {
         until("it serves", || !Client::connect(cluster.port(0)).cmd("MSET a 1 b 1").is_error());
         expect(&mut Client::connect(cluster.port(0)), &format!("MGET {{a}}1 {{a}}2 {{a}}3 => {expected}"));
     }
+}
+
+#[test]
+fn a_replica_with_a_damaged_table_is_recovered_only_on_request() {
+    let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
+    admin(&cluster, &["grow"]);
+    (0..20).for_each(|number| drop(set_random(&mut Client::connect(cluster.port(0)), number)));
+    Client::connect(cluster.port(0)).ok("SAVE");
+    cluster.stop(0);
+    damage_largest_table(&shard_tables(&cluster, 0));
+    let said = tool(2, &["cluster", "alone", "--group", "all"], &[&cluster.dir(0)]);
+    assert!(said.contains("group 0 has a damaged table") && said.contains("nothing was changed"), "{said}");
+    let said = tool(0, &["cluster", "alone", "--group", "all", "--skip-damaged-blocks"], &[&cluster.dir(0)]);
+    assert!(said.contains("its keys stay unreadable"), "{said}");
 }
 
 #[test]

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use corering_engine::layout::{GROUPS_DIR, NODE_FILE};
+use corering_engine::check::check_on;
+use corering_engine::layout::{GROUPS_DIR, NODE_FILE, ShardPaths};
 use corering_engine::raft::store::RaftStore;
 use corering_engine::replication::{has_replica, is_half_done, is_split, make_sole_voter, stored_slots};
 use corering_engine::runtime::Host;
@@ -84,6 +85,7 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
         let host = host_of(&dir.host()?, group)?;
         check_membership(group, &*host)?;
         check_log(group, &*host, options)?;
+        check_tables(group, host, options)?;
     }
     let unreached = Vec::from_iter(survey.unreached(&*dir.host()?)?.iter().map(|node| format!("node {node}")));
     if !unreached.is_empty() {
@@ -169,6 +171,26 @@ fn check_log(group: GroupId, host: &dyn Host, options: &Options) -> Result<(), F
         }
         read => Ok(read.map(drop)?),
     }
+}
+
+/// The other replicas are deleted for a snapshot of this one, which a damaged table cannot provide.
+fn check_tables(group: GroupId, host: Arc<dyn Host>, options: &Options) -> Result<(), Failure> {
+    // The root group has given its keys away.
+    if group.is_root() {
+        return Ok(());
+    }
+    let (root, report) = (host.fs().root(), futures_lite::future::block_on(check_on(host, &mut |_| ()))?);
+    let tables = Vec::from_iter(report.shards.iter().map(|it| root.join(ShardPaths::of(it.shard).tables)));
+    let Some(damage) = report.damages.iter().find(|it| tables.iter().any(|dir| it.path.starts_with(dir))) else {
+        return Ok(());
+    };
+    let found = format!("group {group} has a damaged table, {}: {}", damage.path.display(), damage.what);
+    if options.skip_damaged_blocks {
+        exit::warn(&format!("{found}; its keys stay unreadable, and no other replica can be built from it"));
+        return Ok(());
+    }
+    let advice = "nothing was changed. Recover it on another node that has it, or else add --skip-damaged-blocks";
+    Err(Failure::new(exit::DAMAGED, format!("{found}; {advice}")))
 }
 
 fn convert(dir: &NodeDir, group: GroupId, options: Options) -> Result<(), Error> {
