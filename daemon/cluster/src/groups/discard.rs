@@ -41,7 +41,20 @@ pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<Vec
     for &group in &directories {
         let host = host_of(&root, group)?;
         let term = RaftStore::peek_record(&host.fs()).ok().map(|record| record.hard_state.term);
-        let Some(parent) = split_from(group, term.zip(stored_members(&*host).ok()), names, &replies) else { continue };
+        let parents = || names.iter().filter_map(|name| name.parse().ok().map(GroupId)).filter(|it| *it < group);
+        let Some(parent) = owner_of(group, &replies).filter(|owner| parents().any(|parent| parent == *owner)) else {
+            if !groups.contains(&group)
+                && parents().next().is_some()
+                && term.zip(stored_members(&*host).ok()).is_some_and(|own| is_foreign(group, own, &replies))
+            {
+                let objection = format!(
+                    "the running group {group} has none of the members of this node's replica, so both sides may have made \
+                     that split. Name it too"
+                );
+                return Err(refusal(parents().max().unwrap_or(group), &objection));
+            }
+            continue;
+        };
         // If the parent's replica here has made the split, its entries decide below.
         let has_made_split = directories.contains(&parent)
             && stored_slots(&host_of(&root, parent)?.fs()).ok().flatten().is_some_and(|slots| slots.end() <= group.0);
@@ -69,19 +82,12 @@ pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<Vec
     Ok(groups)
 }
 
-/// The named group from which this one has split on this side only. It would take its slots from the running groups.
-/// `own` describes this node's replica, unless that is damaged.
-fn split_from(group: GroupId, own: Option<(Term, Vec<Member>)>, names: &[&str], replies: &[Value]) -> Option<GroupId> {
-    let parents = names.iter().filter_map(|name| name.parse().ok().map(GroupId)).filter(|parent| *parent < group);
-    if let Some(owner) = owner_of(group, replies).filter(|owner| parents.clone().any(|parent| parent == *owner)) {
-        return Some(owner);
-    }
-    // Both sides may have made the same split, with different replicas.
-    let (term, members) = own?;
+/// Whether a replica with this term and these members shares nothing with the running group, although neither was recovered.
+fn is_foreign(group: GroupId, (term, members): (Term, Vec<Member>), replies: &[Value]) -> bool {
     let led = replies.iter().map(|reply| &reply[group.to_string()]).filter(|it| it["leader"].is_u64());
     let voters = Vec::from_iter(led.filter_map(|it| it["voters"].as_array()).flatten());
-    let is_foreign = members.iter().all(|member| voters.iter().all(|voter| **voter != member.id.0));
-    parents.max().filter(|_| recoveries(term) == 0 && !voters.is_empty() && is_foreign)
+    let is_apart = members.iter().all(|member| voters.iter().all(|voter| **voter != member.id.0));
+    recoveries(term) == 0 && !is_recovered(group, replies) && !voters.is_empty() && is_apart
 }
 
 /// Whether running nodes follow this replica's recovery, while others do not.
@@ -158,25 +164,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_group_that_the_running_nodes_lack_has_split_off() {
-        let parent = |end: u16| json!({ "0": { "id": 1, "leader": 1, "slots_end": end } });
-        let follower = json!({ "0": { "id": 2, "leader": 1, "slots_end": 8192 } });
-        let child = |voter: u64| json!({ "4096": { "leader": voter, "voters": [voter] } });
-        for (case, term, named, replies, expected) in [
-            ("only here", 2, "0", vec![parent(8192)], true),
-            ("its parent stays", 2, "root", vec![parent(8192)], false),
-            ("a follower lags", 2, "0", vec![follower, parent(4096)], false),
-            ("the last replica", 2, "0", vec![parent(4096)], false),
-            ("the same group", 2, "0", vec![parent(4096), child(7)], false),
-            ("on both sides", 2, "0", vec![parent(4096), child(8)], true),
-            ("recovered itself", TERM_GAP, "0", vec![parent(4096), child(8)], false),
+    fn only_a_group_that_both_sides_have_created_is_foreign() {
+        for (case, own_term, running, expected) in [
+            ("the last replica", 2, None, false),
+            ("the same group", 2, Some((7, 2)), false),
+            ("on both sides", 2, Some((8, 2)), true),
+            ("recovered itself", TERM_GAP, Some((8, 2)), false),
+            ("recovered from a replica that it has replaced", 2, Some((8, TERM_GAP)), false),
         ] {
             let own = Member { id: ReplicaId(7), node: NodeId(0), is_voter: true, metadata: [].into() };
-            assert_eq!(
-                split_from(GroupId(4096), Some((Term(term), vec![own])), &[named], &replies),
-                expected.then_some(GroupId(0)),
-                "{case}"
-            );
+            let reply = |(voter, term)| json!({ "4096": { "leader": voter, "voters": [voter], "term": term } });
+            let replies = Vec::from_iter(running.map(reply));
+            assert_eq!(is_foreign(GroupId(4096), (Term(own_term), vec![own]), &replies), expected, "{case}");
         }
     }
 }
