@@ -194,7 +194,7 @@ fn assess(
         let holders = view.nodes.keys().filter(|node| is_up(**node) && view.replica(**node, id).is_some());
         let holders = Vec::from_iter(holders.map(|node| format!("node {node}"))).join(", ");
         problems.push(match holders.is_empty() {
-            true => "no running node has a replica of it".to_owned(),
+            true => "no node that this one hears has a replica of it".to_owned(),
             false => format!("its running replicas are on {holders}"),
         });
     } else if voters.len() < replicas {

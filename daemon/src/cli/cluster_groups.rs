@@ -107,7 +107,8 @@ pub fn discard(dir: &NodeDir, names: &[&str], discard_newer: bool) -> Result<(),
         return exit::print(format_args!("This node has no replica of those groups. Start it.\n"));
     }
     exit::print(format_args!(
-        "This node has given up its replicas of the groups {groups}, with the changes that only they had. Start it.\n"
+        "This node has given up its replicas of the groups {groups}, with the changes that only they had. Start it.\n\
+         If they came from a recovery, the next fencing tokens and versions can be lower than those that it has issued.\n"
     ))
 }
 

@@ -8,7 +8,7 @@ use corering_engine::raft::{FeatureLevel, Member, RaftGroup as _, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
 use corering_groups::placement::NodeState;
 use corering_groups::report::{Membership, Order};
-use corering_groups::{GroupId, Groups, View};
+use corering_groups::{GroupId, GroupView, Groups, View};
 use serde_json::Value;
 
 use super::{root_voters, status};
@@ -163,9 +163,12 @@ fn check_balanced(node: &Node, view: &View) -> Result<String, Refusal> {
     let health = groups.health(view, &[]);
     let refusals = String::from_iter(groups.refused_splits(view).iter().map(|reason| format!(" But {reason}.")));
     let done = format!("The cluster is balanced, with {} groups.{refusals}", view.groups.len());
+    let active = groups.layout(view).active().count();
+    // The number of voters stays odd.
+    let gains_voters = |group: &GroupView| group.members.voters.len() + 2 <= active;
     match status::describe_weakest(&health).filter(|_| health.iter().any(|group| group.is_under_replicated)) {
         None => Ok(done),
-        Some(problem) if groups.layout(view).active().count() >= groups.policy(view).replicas => {
+        Some(problem) if active >= groups.policy(view).replicas || view.groups.values().any(gains_voters) => {
             Err(Refusal::Wait(problem))
         }
         Some(problem) => Ok(format!("{done} It has too few nodes: {}{problem}.", status::describe_drains(node))),

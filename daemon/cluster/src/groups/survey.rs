@@ -216,7 +216,7 @@ pub(super) fn is_recovered(group: GroupId, replies: &[Value]) -> bool {
 pub(super) fn advise_on_missed_split(parent: GroupId) -> String {
     format!(
         "If another replica of group {parent} has the split, continue from that one, and run `corering cluster discard DIR \
-         --group {parent}` here. Otherwise see \"A missed split\" in docs/groups-operations.md"
+         --group {parent} --discard-newer` here. Otherwise see \"A missed split\" in docs/groups-operations.md"
     )
 }
 
