@@ -89,10 +89,9 @@ pub trait Environment: Send + Sync {
     fn is_disputed(&self, _group: GroupId) -> bool {
         false
     }
-    /// Whether this other member of the root group has passed this node's latest health check. It fails those while it
-    /// does not accept a recovery on this node.
-    fn passes_health_checks(&self, _member: &Member) -> bool {
-        true
+    /// The nodes that may not accept a recovery on this node: they fail its health checks, or object in their own.
+    fn objecting_nodes(&self) -> Vec<NodeId> {
+        Vec::new()
     }
     /// A replica of a data group cannot continue, for example because its disk has failed.
     fn on_failure(&self, group: GroupId, error: Error);

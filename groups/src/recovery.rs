@@ -3,7 +3,7 @@
 //! Guards: until every node has accepted the recovery or is removed, the recovered replica stays the only voter, and
 //! does not split. If an earlier quorum returns, only that replica's node has served anything, and it gives way.
 
-use corering_engine::raft::{Member, RaftGroup as _, RaftStatus, Term};
+use corering_engine::raft::{RaftGroup as _, RaftStatus, Term};
 use corering_engine::replication::TERM_GAP;
 use corering_engine::runtime::peers::NodeId;
 
@@ -24,14 +24,13 @@ pub(crate) fn is_recovered_alone(status: &RaftStatus) -> bool {
 impl Groups {
     /// The other nodes that may have a replica from before this term's recovery.
     fn nodes_before(&self, view: &View, group: GroupId, term: Term) -> Vec<NodeId> {
-        let has_accepted = |member: &Member| {
-            self.is_reporting(view, member.node)
-                && self.env.passes_health_checks(member)
-                && view.replica(member.node, group).is_none_or(|it| recoveries(it.term) >= recoveries(term))
+        let follows = |node: NodeId| {
+            self.is_reporting(view, node)
+                && view.replica(node, group).is_none_or(|it| recoveries(it.term) >= recoveries(term))
         };
-        let members = self.root.raft.status().members;
-        let others = members.iter().filter(|it| Some(it.node) != self.own_node() && !has_accepted(it));
-        let mut nodes = Vec::from_iter(others.map(|member| member.node));
+        let members = self.root.raft.status().members.into_iter().map(|member| member.node);
+        let mut nodes = self.env.objecting_nodes();
+        nodes.extend(members.filter(|node| Some(*node) != self.own_node() && !follows(*node)));
         nodes.sort_unstable();
         nodes.dedup();
         nodes

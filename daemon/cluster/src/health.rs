@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::access::Protection;
 use super::catalog::relay;
 use super::groups::commands::publish_drains;
-use super::groups::takeover;
+use super::groups::{takeover, unlisted};
 use super::listener::{NOT_A_MEMBER, set_timeouts};
 use super::node::Node;
 use super::node_info::NodeInfo;
@@ -285,8 +285,9 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
 
 /// Returns the reply to a health check from the node with this key.
 pub(super) fn handle_check(node: &Node, key: &Fingerprint, request: &Value) -> Value {
+    unlisted::hear_objection(node, key, request);
     if was_removed(node, key, request) {
-        return removal_notice(node);
+        return removal_notice(node, key, request);
     }
     if !node.peers.trusts(key, request) {
         return Refusal::Wait(NOT_A_MEMBER.to_owned()).to_json();
@@ -301,12 +302,13 @@ pub(super) fn handle_check(node: &Node, key: &Fingerprint, request: &Value) -> V
         return Refusal::Wait("its disk probe does not run".to_owned()).to_json();
     }
     // The request itself may have reported the removal.
-    if node.peers.removals().contains(key) { removal_notice(node) } else { health_message(node, key) }
+    if node.peers.removals().contains(key) { removal_notice(node, key, request) } else { health_message(node, key) }
 }
 
-fn removal_notice(node: &Node) -> Value {
+fn removal_notice(node: &Node, key: &Fingerprint, request: &Value) -> Value {
     let mut notice = json!({ "removed": true });
     node.peers.takeovers.add_to(&mut notice);
+    unlisted::add_to_notice(node, key, request, &mut notice);
     notice
 }
 
@@ -391,6 +393,9 @@ pub(super) fn exchange(node: &Node, other: &NodeInfo, disk: DiskReport) -> io::R
     let (mut stream, key) = (node.peers.reach(other)?, &other.key);
     distance::record_connect_time(node, key, started.elapsed());
     let mut request = health_message(node, key);
+    if let Some(objection) = node.peers.peer(key).own_objection {
+        request["objection"] = objection;
+    }
     if disk == DiskReport::Probed {
         request["probe_disk"] = true.into();
         set_timeouts(stream.get_ref(), Some(CONNECT_TIMEOUT + PROBE_TIMEOUT))?;
@@ -404,9 +409,9 @@ pub(super) fn exchange(node: &Node, other: &NodeInfo, disk: DiskReport) -> io::R
         node.peers.takeovers.stop_at(&node.peers, error);
         duplicates::stop_at(node, error);
     });
-    if let Some(Refusal::Refused(objection) | Refusal::Wait(objection)) =
-        reply.as_ref().ok().and_then(|reply| takeover::objection(node, key, reply))
-    {
+    let objection = reply.as_ref().ok().and_then(|reply| takeover::objection(node, key, reply));
+    reply.iter().for_each(|reply| unlisted::note_objection(node, key, reply, objection.as_ref()));
+    if let Some(Refusal::Refused(objection) | Refusal::Wait(objection)) = objection {
         return Err(io::Error::other(format!("its replica comes from `corering cluster alone`, but {objection}")));
     }
     match reply {

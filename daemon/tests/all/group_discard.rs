@@ -354,6 +354,8 @@ fn a_recovery_keeps_one_voter_until_the_lost_nodes_are_removed_and_is_then_final
     until("node 2 is removed", || cluster.run(&["cluster", "remove", "2"]).is_ok());
     await_status(&cluster, "1 of 3 voters can fail");
 
+    // A removed node stops, but is not marked.
+    assert!(log_of_failure(&mut cluster, 1).contains("no longer lists it"));
     fifth.nodes[0].take().unwrap().kill();
     [0, 3].into_iter().for_each(|node| cluster.nodes[node].take().unwrap().kill());
     (1..3).for_each(|node| cluster.start(node, &[]));
@@ -382,6 +384,28 @@ fn the_learners_of_a_recovery_that_was_given_up_do_not_replace_the_earlier_quoru
     let log = log_of_failure(&mut cluster, 3);
     assert!(log.contains("has not lost its quorum"), "{log}");
     (0..3).for_each(|node| expect(&mut Client::connect(cluster.port(node)), "MGET a b => kept kept"));
+}
+
+#[test]
+fn a_node_that_joined_after_the_recovered_replica_has_a_say() {
+    let mut cluster = two_groups(&[]);
+    cluster.nodes[0].take().unwrap().kill();
+    let invitation = cluster.invitation("invite");
+    cluster.start(3, &["--join", &invitation]);
+    until("node 3 follows", || cluster.lag(3) == Some(0));
+    (1..4).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(0)]);
+    [0, 3].into_iter().for_each(|node| cluster.start(node, &[]));
+    await_status(&cluster, "and objects: node 3 has newer entries");
+
+    // With a leader of its own, it refuses a recovery whose term has jumped further.
+    cluster.stop(3);
+    cluster.stop(0);
+    (0..2).for_each(|_| alone(&cluster, 0, "all"));
+    alone(&cluster, 3, "root");
+    cluster.start(3, &[]);
+    let log = log_of_failure(&mut cluster, 0);
+    assert!(log.contains("group root has not lost its quorum"), "{log}");
 }
 
 #[test]

@@ -1,10 +1,11 @@
-//! The recoveries of running nodes to which this node has lately objected. No I/O.
+//! The recent objections to recoveries after which both nodes go on. No I/O.
 //!
 //! Guards: an objection outlasts a pause of this process, whose first acts rest on frames from the past.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use corering_engine::runtime::peers::NodeId;
 use corering_groups::GroupId;
 
 use super::leader_history::LeaderHistory;
@@ -19,6 +20,8 @@ pub(super) struct Disputes {
     newer: BTreeMap<GroupId, Instant>,
     /// The objections after which both nodes go on.
     objections: BTreeMap<GroupId, (String, Instant)>,
+    /// The objections to this node's own recoveries, by nodes that it does not list.
+    unlisted: BTreeMap<NodeId, (String, Instant)>,
 }
 
 impl Disputes {
@@ -26,6 +29,7 @@ impl Disputes {
     pub fn expire(&mut self, history: &LeaderHistory) {
         self.newer.retain(|_, at| history.is_recent(*at, TTL));
         self.objections.retain(|_, (_, at)| history.is_recent(*at, TTL));
+        self.unlisted.retain(|_, (_, at)| history.is_recent(*at, TTL));
     }
 
     pub fn note_newer(&mut self, group: GroupId, now: Instant) {
@@ -34,6 +38,14 @@ impl Disputes {
 
     pub fn note_objection(&mut self, groups: impl Iterator<Item = GroupId>, objection: &str, now: Instant) {
         self.objections.extend(groups.map(|group| (group, (objection.to_owned(), now))));
+    }
+
+    pub fn note_unlisted(&mut self, node: NodeId, objection: String, now: Instant) {
+        self.unlisted.insert(node, (objection, now));
+    }
+
+    pub fn unlisted_nodes(&self) -> Vec<NodeId> {
+        self.unlisted.keys().copied().collect()
     }
 
     pub fn contains(&self, group: GroupId) -> bool {
@@ -45,7 +57,7 @@ impl Disputes {
     }
 
     pub fn first_objection(&self) -> Option<String> {
-        self.objections.values().next().map(|(objection, _)| objection.clone())
+        self.objections.values().chain(self.unlisted.values()).next().map(|(objection, _)| objection.clone())
     }
 }
 

@@ -14,6 +14,7 @@ pub mod share;
 pub mod status;
 pub(crate) mod survey;
 pub(crate) mod takeover;
+pub(crate) mod unlisted;
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -24,6 +25,7 @@ use corering_engine::options::MEMORY_MIN;
 use corering_engine::pending::{Pending, pending};
 use corering_engine::raft::{Member, RaftOptions};
 use corering_engine::runtime::host::{Machine, ShardPool, SharedThread};
+use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::{Executor, Fs, Host, LocalFuture, ShardMain, off_core};
 use corering_engine::{Error, Options, Result};
 use corering_groups::{CallError, CallResult, Config, Environment, GroupId, Groups, Leader, SplitCheck};
@@ -31,6 +33,7 @@ use corering_groups::{CallError, CallResult, Config, Environment, GroupId, Group
 use crate::catalog::relay;
 use crate::chaos::{Chaos, ChaosExecutor};
 use crate::control::{ControlEvent, ControlSender};
+use crate::health;
 use crate::join::cluster_id;
 use crate::node::Node;
 use crate::node_info::NodeInfo;
@@ -169,10 +172,10 @@ impl Environment for NodeEnvironment {
         self.started.get().is_some_and(|(node, _)| node.peers.takeovers.is_disputed(group))
     }
 
-    fn passes_health_checks(&self, member: &Member) -> bool {
-        let peer =
-            self.started.get().zip(NodeInfo::from_member(member)).map(|((node, _), it)| node.peers.peer(&it.key));
-        peer.is_some_and(|peer| peer.was_checked && peer.unreachable.is_none())
+    fn objecting_nodes(&self) -> Vec<NodeId> {
+        let Some((node, _)) = self.started.get() else { return Vec::new() };
+        let listed = health::nodes_where(node, |peer| !peer.was_checked || peer.unreachable.is_some());
+        [listed, node.peers.takeovers.unlisted_nodes()].concat()
     }
 
     fn on_failure(&self, group: GroupId, error: Error) {

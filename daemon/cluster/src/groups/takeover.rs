@@ -18,6 +18,7 @@ use corering_engine::raft::store::RaftStore;
 use corering_engine::raft::{LogId, LogIndex, RaftGroup as _, Term};
 use corering_engine::replication::{is_half_done, last_entry};
 use corering_engine::runtime::Host;
+use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
 use corering_groups::{GroupId, recoveries};
 use parking_lot::{Mutex, MutexGuard};
@@ -65,7 +66,7 @@ pub(crate) struct Takeovers {
     disputes: Mutex<Disputes>,
     pub node: OnceLock<Weak<Node>>,
     dir: NodeDir,
-    control: ControlSender,
+    pub(super) control: ControlSender,
     started_at: Instant,
 }
 
@@ -222,6 +223,14 @@ impl Takeovers {
         objection.or_else(|| self.describe_newer_entries(node)).or_else(|| node.groups.describe_pending_recoveries())
     }
 
+    pub(super) fn note_unlisted(&self, node: NodeId, objection: String) {
+        self.disputes.lock().note_unlisted(node, objection, Instant::now());
+    }
+
+    pub(super) fn unlisted_nodes(&self) -> Vec<NodeId> {
+        self.disputes.lock().unlisted_nodes()
+    }
+
     /// See [`corering_groups::Environment::is_disputed`].
     pub fn is_disputed(&self, group: GroupId) -> bool {
         self.disputes.lock().contains(group)
@@ -317,8 +326,8 @@ impl Takeovers {
             "{error}, so this node must not overwrite it after `corering cluster alone`. Do not empty the directory, which \
              may have the last replica of other groups. Run `corering cluster discard {} --group {groups}`, and start \
              this node again. To overwrite the others' replicas instead, stop their nodes, repeat \
-             `corering cluster alone` with `--discard-newer`, start this node, and then start each of them once the one before \
-             it is in sync",
+             `corering cluster alone` with `--discard-newer`, and start this node. Then run that `discard` command with \
+             `--discard-newer` on each of them, and start it",
             self.dir.display()
         ))));
     }
