@@ -25,6 +25,7 @@ use corering_format::block::Op;
 use corering_format::cache_limits::CACHE_LIMITS;
 use corering_format::catalog::CATALOG;
 use corering_format::commit_outcome::COMMIT_OUTCOMES;
+use corering_format::hold::HOLDS;
 use corering_format::range_tombstone::RANGE_TOMBSTONES;
 use corering_format::record::OpRef;
 use corering_lsm::collection::recent::{CacheTicket, CollectionCache};
@@ -696,7 +697,8 @@ impl ShardCore {
 
 /// Returns the class of log space that a write may use. Deletes, with their transaction's outcome
 /// record, receipt or catalog entry, free space and are accepted when nothing else is. So are the
-/// receives and acknowledgements that drain a queue, and a new limit for a cache.
+/// receives and acknowledgements that drain a queue, and a new limit for a cache. The release of a
+/// reentrant hold rewrites it, so a grant must check for ordinary space itself.
 pub(super) fn space_class_of<'a>(mut ops: impl Iterator<Item = OpRef<'a>>) -> SpaceClass {
     let frees = ops.all(|op| {
         matches!(op.change, Op::Delete)
@@ -704,7 +706,7 @@ pub(super) fn space_class_of<'a>(mut ops: impl Iterator<Item = OpRef<'a>>) -> Sp
                 op.keyspace,
                 COMMIT_OUTCOMES | RANGE_TOMBSTONES | CATALOG | CACHE_LIMITS | RECEIPTS | PREPARED_OUTCOMES
             )
-            || op.keyspace >= Keyspace::FIRST_INTERNAL && is_queue_bookkeeping(op)
+            || op.keyspace >= Keyspace::FIRST_INTERNAL && (op.keyspace == HOLDS || is_queue_bookkeeping(op))
     });
     if frees { SpaceClass::Reserve } else { SpaceClass::Ordinary }
 }

@@ -92,7 +92,8 @@ fn run_release_on_full_disk(seed: u64) -> Result<u64, String> {
                 lease: None,
                 durability: Some(Durability::Sync),
             };
-            for (n, name) in names.iter().enumerate() {
+            // Each is held twice.
+            for (n, name) in names.iter().chain(&names).enumerate() {
                 client.acquire(name, request(if n % 2 == 0 { one } else { other })).await.map_err(error_text)?;
             }
             sim.set_capacity(Some(bytes_used(&sim)));
@@ -104,7 +105,7 @@ fn run_release_on_full_disk(seed: u64) -> Result<u64, String> {
                     Err(error) => return Err(format!("write {n}: {error}")),
                 }
             }
-            for name in names.iter().step_by(2) {
+            for name in names.iter().chain(&names).step_by(2) {
                 let lock = LockHandle { name, session: one, token: None };
                 let released = client.release(lock, Some(Durability::Sync)).await;
                 released.map_err(|e| format!("a release on a full disk: {e}"))?;
