@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use corering_connect::Connection;
 use corering_engine::raft::store::RaftStore;
+use corering_engine::raft::{Bootstrap, ReplicaId};
 use corering_engine::replication::TERM_GAP;
 use corering_engine::runtime::Host as _;
 use corering_engine::runtime::host::Machine;
@@ -367,6 +368,28 @@ fn a_replica_with_a_damaged_table_is_recovered_only_on_request() {
     assert!(said.contains("group 0 has a damaged table") && said.contains("nothing was changed"), "{said}");
     let said = tool(0, &["cluster", "alone", "--group", "all", "--skip-damaged-blocks"], &[&cluster.dir(0)]);
     assert!(said.contains("its keys stay unreadable"), "{said}");
+}
+
+#[test]
+fn a_replica_that_its_group_does_not_list_yet_is_recovered() {
+    let mut cluster = first_node(&["--groups-per-node", "0"], &[], |_| ());
+    admin(&cluster, &["grow"]);
+    Client::connect(cluster.port(0)).ok("SET a kept");
+    cluster.stop(0);
+    let recover = || tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(0)]);
+    recover();
+    // As after a snapshot: the log is empty, and the members have only the node's earlier replica.
+    for dir in [cluster.dir(0), cluster.dir(0).join("groups/00000")] {
+        let fs = Machine::new(&dir, false).unwrap().fs();
+        let (record, last_included) = (RaftStore::peek_record(&fs).unwrap(), RaftStore::peek_log(&fs).unwrap().last());
+        std::fs::remove_file(dir.join("member")).and_then(|()| std::fs::remove_dir_all(dir.join("entries"))).unwrap();
+        let (id, members) = (ReplicaId(record.id.0 ^ 1), record.config.1.all_members().cloned().collect());
+        Bootstrap { cluster: record.cluster, id, members, last_included }.create_with(&fs, record.algorithm).unwrap();
+    }
+    recover();
+    cluster.start(0, &[]);
+    until("it serves", || text(&Client::connect(cluster.port(0)).cmd("GET a")) == "kept");
+    until("it leads the root group", || cluster.run(&["cluster", "invite"]).is_ok());
 }
 
 #[test]

@@ -43,10 +43,23 @@ pub async fn make_sole_voter(
     executor: &Rc<dyn Executor>,
     child_host: ChildHost<'_>,
 ) -> Result<()> {
+    make_sole_voter_as(host, dir, options, executor, child_host, None).await
+}
+
+/// Like [`make_sole_voter`]. `own` describes the replica if its group does not list it, as just after a snapshot.
+#[doc(hidden)]
+pub async fn make_sole_voter_as(
+    host: &Arc<dyn Host>,
+    dir: &Path,
+    options: Options,
+    executor: &Rc<dyn Executor>,
+    child_host: ChildHost<'_>,
+    own: Option<&Member>,
+) -> Result<()> {
     let fs = host.fs();
     let mut staging = staging_dir(&RaftStore::peek_record(&fs)?);
     if !is_half_done(&**host, dir)? {
-        let (record, bootstrap) = apply_log(host, options, executor, child_host).await?;
+        let (record, bootstrap) = apply_log(host, options, executor, child_host, own).await?;
         staging = staging_dir(&record);
         // The other members may run an older build. A new learner has yet to hear of the group's level.
         let level = record.group_level.max(FeatureLevel::GROUPS);
@@ -76,6 +89,7 @@ async fn apply_log(
     options: Options,
     executor: &Rc<dyn Executor>,
     child_host: ChildHost<'_>,
+    own: Option<&Member>,
 ) -> Result<(MemberRecord, Bootstrap)> {
     let fs = host.fs();
     let (record, log) = match RaftStore::open(&fs, options.segment_bytes) {
@@ -87,8 +101,9 @@ async fn apply_log(
     let (id, old) = (record.id, record.extent.as_ref().map_or(&record.config.1, |extent| &extent.members));
     let own = old
         .member(id)
+        .or(own)
         .ok_or_else(|| Error::invalid(format!("{} is not a member of its group", fs.root().display())))?;
-    let members = old.all_members().filter(|member| member.id == id || member.node != own.node);
+    let members = old.all_members().filter(|member| member.node != own.node).chain([own]);
     let mut members = Vec::from_iter(members.map(|member| Member { is_voter: member.id == id, ..member.clone() }));
     members.sort_by_key(|member| member.id);
     // The directory may have been moved or copied since its node stopped.

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use corering_engine::check::check_on;
 use corering_engine::layout::{GROUPS_DIR, NODE_FILE, ShardPaths};
+use corering_engine::raft::Member;
 use corering_engine::raft::store::RaftStore;
-use corering_engine::replication::{has_replica, is_half_done, is_split, make_sole_voter, stored_slots};
+use corering_engine::replication::{has_replica, is_half_done, is_split, make_sole_voter_as, stored_slots};
 use corering_engine::runtime::Host;
 use corering_engine::runtime::host::Machine;
 use corering_engine::slots::{SLOTS, SlotRange};
@@ -20,6 +21,7 @@ use crate::directory_lock::DirectoryLock;
 use crate::identity::NodeIdentity;
 use crate::join::run_on_thread;
 use crate::node_dir::NodeDir;
+use crate::node_info::NodeInfo;
 
 /// Creates the group's directory if it is missing.
 pub(super) fn host_of(root: &Arc<dyn Host>, group: GroupId) -> Result<Arc<dyn Host>, Error> {
@@ -83,7 +85,7 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
     stored()?.into_iter().filter(is_named).try_for_each(check)?;
     for group in stored()?.into_iter().filter(is_named) {
         let host = host_of(&dir.host()?, group)?;
-        check_membership(group, &*host)?;
+        own_member(dir, &identity, group)?;
         check_log(group, &*host, options)?;
         check_tables(group, host, options)?;
     }
@@ -97,10 +99,11 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
     while let Some(group) = stored()?.into_iter().find(|group| is_named(group) && !done.contains(group)) {
         let mut recover_group = || {
             check(group)?;
+            let own = own_member(dir, &identity, group)?;
             // The conversion deletes the log.
-            note_kept(&mut identity.kept_entries, group, &*host_of(&dir.host()?, group)?, discard_newer)?;
+            note_kept(&mut identity.kept_entries, group, &*host_of(&dir.host()?, group)?, &own, discard_newer)?;
             identity.save(&mut lock)?;
-            Ok::<_, Failure>(convert(dir, group, options.clone())?)
+            Ok::<_, Failure>(convert(dir, group, own, options.clone())?)
         };
         recover_group().map_err(|mut failure| {
             if !done.is_empty() {
@@ -128,13 +131,17 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
     Ok(done)
 }
 
-fn note_kept(kept: &mut KeptEntries, group: GroupId, host: &dyn Host, discard_newer: bool) -> Result<(), Error> {
+fn note_kept(
+    kept: &mut KeptEntries,
+    group: GroupId,
+    host: &dyn Host,
+    own: &Member,
+    discard_newer: bool,
+) -> Result<(), Error> {
     let fs = host.fs();
     let record = RaftStore::peek_record(&fs)?;
     kept.set_discarding(group.0, record.hard_state.term, discard_newer);
-    if let Some(own) = stored_members(host)?.iter().find(|member| member.id == record.id) {
-        kept.set_origin(group.0, record.hard_state.term, own.node.0);
-    }
+    kept.set_origin(group.0, record.hard_state.term, own.node.0);
     if !is_half_done(host, &fs.root())? {
         // Any other replica is better than one with an unreadable log.
         let last = RaftStore::peek_intact_log(&fs).map(|log| log.last()).unwrap_or_default();
@@ -143,15 +150,22 @@ fn note_kept(kept: &mut KeptEntries, group: GroupId, host: &dyn Host, discard_ne
     Ok(())
 }
 
-fn check_membership(group: GroupId, host: &dyn Host) -> Result<(), Failure> {
-    let own = RaftStore::peek_record(&host.fs())?.id;
-    if stored_members(host)?.iter().any(|member| member.id == own) {
-        return Ok(());
+/// This node's replica as a member of its group. A replica that has just received a snapshot is not listed yet.
+fn own_member(dir: &NodeDir, identity: &NodeIdentity, group: GroupId) -> Result<Member, Failure> {
+    let (root, key) = (dir.host()?, identity.tls()?.fingerprint);
+    let host = host_of(&root, group)?;
+    let id = RaftStore::peek_record(&host.fs())?.id;
+    if let Some(listed) = stored_members(&*host)?.into_iter().find(|member| member.id == id) {
+        return Ok(listed);
     }
-    Err(Failure::usage(format!(
-        "the replica of group {group} was moving to or from this node, and is not a member of its group; nothing was changed. \
-         Name only the other groups, and recover this one on another node"
-    )))
+    let is_own = |member: &Member| NodeInfo::from_member(member).is_some_and(|info| info.key == key);
+    let Member { node, metadata, .. } = stored_members(&*root)?.into_iter().find(is_own).ok_or_else(|| {
+        Failure::usage(format!(
+            "this node had not finished joining, and is not a member of group {group}; nothing was changed. Recover that \
+             group on another node"
+        ))
+    })?;
+    Ok(Member { id, node, is_voter: true, metadata: if group.is_root() { metadata } else { [].into() } })
 }
 
 fn check_log(group: GroupId, host: &dyn Host, options: &Options) -> Result<(), Failure> {
@@ -193,11 +207,11 @@ fn check_tables(group: GroupId, host: Arc<dyn Host>, options: &Options) -> Resul
     Err(Failure::new(exit::DAMAGED, format!("{found}; {advice}")))
 }
 
-fn convert(dir: &NodeDir, group: GroupId, options: Options) -> Result<(), Error> {
+fn convert(dir: &NodeDir, group: GroupId, own: Member, options: Options) -> Result<(), Error> {
     run_on_thread(dir, "corering-alone", move |root, executor| {
         Box::pin(async move {
             let (host, child_host) = (host_of(&root, group)?, |slots| host_of(&root, GroupId::of(slots)));
-            make_sole_voter(&host, &host.fs().root(), options, &executor, &child_host).await
+            make_sole_voter_as(&host, &host.fs().root(), options, &executor, &child_host, Some(&own)).await
         })
     })
 }
