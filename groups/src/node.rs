@@ -89,7 +89,7 @@ pub trait Environment: Send + Sync {
     fn is_disputed(&self, _group: GroupId) -> bool {
         false
     }
-    /// The nodes that may not accept a recovery on this node: they fail its health checks, or object in their own.
+    /// The nodes that may not accept a recovery on this node: they fail its health checks, or it does not list them.
     fn objecting_nodes(&self) -> Vec<NodeId> {
         Vec::new()
     }

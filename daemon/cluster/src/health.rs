@@ -90,6 +90,7 @@ fn health_message(node: &Node, to: &Fingerprint) -> Value {
     message["disk_fault"] = node.groups.disk_fault().into();
     if node.groups.is_grown() {
         message["recovery_conflict"] = node.peers.takeovers.describe_conflict(node).into();
+        message["node"] = node.groups.own_node().map(|own| own.0).into();
         message["rights"] = json!(relay::known_versions(node));
     }
     let status = node.root_group.status();
@@ -285,7 +286,7 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
 
 /// Returns the reply to a health check from the node with this key.
 pub(super) fn handle_check(node: &Node, key: &Fingerprint, request: &Value) -> Value {
-    unlisted::hear_objection(node, key, request);
+    unlisted::note_sender(node, key, request);
     if was_removed(node, key, request) {
         return removal_notice(node, key, request);
     }
@@ -306,9 +307,8 @@ pub(super) fn handle_check(node: &Node, key: &Fingerprint, request: &Value) -> V
 }
 
 fn removal_notice(node: &Node, key: &Fingerprint, request: &Value) -> Value {
-    let mut notice = json!({ "removed": true });
+    let mut notice = json!({ "removed": true, "is_final": unlisted::is_removal_final(node, key, request) });
     node.peers.takeovers.add_to(&mut notice);
-    unlisted::add_to_notice(node, key, request, &mut notice);
     notice
 }
 
@@ -393,9 +393,6 @@ pub(super) fn exchange(node: &Node, other: &NodeInfo, disk: DiskReport) -> io::R
     let (mut stream, key) = (node.peers.reach(other)?, &other.key);
     distance::record_connect_time(node, key, started.elapsed());
     let mut request = health_message(node, key);
-    if let Some(objection) = node.peers.peer(key).own_objection {
-        request["objection"] = objection;
-    }
     if disk == DiskReport::Probed {
         request["probe_disk"] = true.into();
         set_timeouts(stream.get_ref(), Some(CONNECT_TIMEOUT + PROBE_TIMEOUT))?;
@@ -410,8 +407,10 @@ pub(super) fn exchange(node: &Node, other: &NodeInfo, disk: DiskReport) -> io::R
         duplicates::stop_at(node, error);
     });
     let objection = reply.as_ref().ok().and_then(|reply| takeover::objection(node, key, reply));
-    reply.iter().for_each(|reply| unlisted::note_objection(node, key, reply, objection.as_ref()));
     if let Some(Refusal::Refused(objection) | Refusal::Wait(objection)) = objection {
+        if reply.is_ok_and(|reply| reply["is_final"] == true) {
+            unlisted::stop(node, &objection);
+        }
         return Err(io::Error::other(format!("its replica comes from `corering cluster alone`, but {objection}")));
     }
     match reply {

@@ -168,7 +168,8 @@ fn roles(status: &RaftStatus) -> BTreeMap<NodeId, String> {
 
 impl ClusterMonitor {
     fn start_checks(&mut self, status: &RaftStatus) {
-        let others = self.node.peers.others();
+        let mut others = self.node.peers.others();
+        others.extend(groups::unlisted::nodes(&self.node).into_iter().map(|(_, info)| (None, info)));
         self.checks.retain(|key, _| key.is_none_or(|key| others.iter().any(|(_, other)| other.key == key)));
         let misses_any = others.iter().any(|(_, other)| self.node.peers.peer(&other.key).unreachable.is_some());
         for (_, other) in others {

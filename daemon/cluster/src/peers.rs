@@ -82,8 +82,6 @@ pub struct PeerState {
     pub refuses_writes_for: Option<u64>,
     /// Why it does not accept a recovered node, which may be a third one, or why its own recovery waits.
     pub(crate) recovery_conflict: Option<String>,
-    /// Why this node does not accept its recovery, as the next health check tells it.
-    pub(crate) own_objection: Option<Value>,
     pub damaged_groups: Vec<GroupId>,
     /// The nodes that are still applying the logs of groups that the peer leads.
     pub lagging_voters: Vec<NodeId>,

@@ -396,16 +396,17 @@ fn a_node_that_joined_after_the_recovered_replica_has_a_say() {
     (1..4).for_each(|node| cluster.nodes[node].take().unwrap().kill());
     tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(0)]);
     [0, 3].into_iter().for_each(|node| cluster.start(node, &[]));
-    await_status(&cluster, "and objects: node 3 has newer entries");
+    await_status(&cluster, "does not accept it: it replied: node 3 has newer entries");
 
-    // With a leader of its own, it refuses a recovery whose term has jumped further.
-    cluster.stop(3);
-    cluster.stop(0);
-    (0..2).for_each(|_| alone(&cluster, 0, "all"));
-    alone(&cluster, 3, "root");
+    // The steps of "Keeping newer entries", but with the outdated node started too soon.
+    [3, 0].into_iter().for_each(|node| cluster.stop(node));
+    tool(0, &["cluster", "alone", "--group", "root"], &[&cluster.dir(3)]);
     cluster.start(3, &[]);
     let log = log_of_failure(&mut cluster, 0);
-    assert!(log.contains("group root has not lost its quorum"), "{log}");
+    assert!(log.contains("node 3 is its only voter too, and had newer entries"), "{log}");
+    discard(&cluster, 0, "root", 0);
+    cluster.start(0, &[]);
+    run(&cluster, 3, "MSET a 1 b 1");
 }
 
 #[test]

@@ -9,6 +9,7 @@ use corering_engine::runtime::peers::NodeId;
 use corering_groups::GroupId;
 
 use super::leader_history::LeaderHistory;
+use crate::node_info::NodeInfo;
 
 /// A running node sends several health checks in this time.
 const TTL: Duration = Duration::from_secs(5);
@@ -20,8 +21,8 @@ pub(super) struct Disputes {
     newer: BTreeMap<GroupId, Instant>,
     /// The objections after which both nodes go on.
     objections: BTreeMap<GroupId, (String, Instant)>,
-    /// The objections to this node's own recoveries, by nodes that it does not list.
-    unlisted: BTreeMap<NodeId, (String, Instant)>,
+    /// The nodes that may object to this node's own recoveries, although it does not list them.
+    unlisted: BTreeMap<NodeId, (NodeInfo, Instant)>,
 }
 
 impl Disputes {
@@ -40,12 +41,12 @@ impl Disputes {
         self.objections.extend(groups.map(|group| (group, (objection.to_owned(), now))));
     }
 
-    pub fn note_unlisted(&mut self, node: NodeId, objection: String, now: Instant) {
-        self.unlisted.insert(node, (objection, now));
+    pub fn note_unlisted(&mut self, node: NodeId, info: NodeInfo, now: Instant) {
+        self.unlisted.insert(node, (info, now));
     }
 
-    pub fn unlisted_nodes(&self) -> Vec<NodeId> {
-        self.unlisted.keys().copied().collect()
+    pub fn unlisted_nodes(&self) -> Vec<(NodeId, NodeInfo)> {
+        self.unlisted.iter().map(|(node, (info, _))| (*node, info.clone())).collect()
     }
 
     pub fn contains(&self, group: GroupId) -> bool {
@@ -57,7 +58,7 @@ impl Disputes {
     }
 
     pub fn first_objection(&self) -> Option<String> {
-        self.objections.values().chain(self.unlisted.values()).next().map(|(objection, _)| objection.clone())
+        self.objections.values().next().map(|(objection, _)| objection.clone())
     }
 }
 

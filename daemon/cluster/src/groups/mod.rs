@@ -175,7 +175,7 @@ impl Environment for NodeEnvironment {
     fn objecting_nodes(&self) -> Vec<NodeId> {
         let Some((node, _)) = self.started.get() else { return Vec::new() };
         let listed = health::nodes_where(node, |peer| !peer.was_checked || peer.unreachable.is_some());
-        [listed, node.peers.takeovers.unlisted_nodes()].concat()
+        listed.into_iter().chain(unlisted::nodes(node).into_iter().map(|(number, _)| number)).collect()
     }
 
     fn on_failure(&self, group: GroupId, error: Error) {

@@ -33,6 +33,7 @@ use crate::control::{ControlEvent, ControlSender};
 use crate::identity::NodeIdentity;
 use crate::node::Node;
 use crate::node_dir::NodeDir;
+use crate::node_info::NodeInfo;
 use crate::peers::PeerDirectory;
 use crate::protocol::Refusal;
 use crate::tls::Fingerprint;
@@ -220,14 +221,21 @@ impl Takeovers {
     /// Why this node puts off a running node until the operator chooses between them, or why its own recovery waits.
     pub fn describe_conflict(&self, node: &Node) -> Option<String> {
         let objection = self.disputes.lock().first_objection();
-        objection.or_else(|| self.describe_newer_entries(node)).or_else(|| node.groups.describe_pending_recoveries())
+        objection
+            .or_else(|| self.describe_newer_entries(node))
+            .or_else(|| super::unlisted::describe_objection(node))
+            .or_else(|| node.groups.describe_pending_recoveries())
     }
 
-    pub(super) fn note_unlisted(&self, node: NodeId, objection: String) {
-        self.disputes.lock().note_unlisted(node, objection, Instant::now());
+    pub(super) fn has_sole_voter(&self) -> bool {
+        self.current().iter().any(|own| own.is_sole_voter)
     }
 
-    pub(super) fn unlisted_nodes(&self) -> Vec<NodeId> {
+    pub(super) fn note_unlisted(&self, node: NodeId, info: NodeInfo) {
+        self.disputes.lock().note_unlisted(node, info, Instant::now());
+    }
+
+    pub(super) fn unlisted_nodes(&self) -> Vec<(NodeId, NodeInfo)> {
         self.disputes.lock().unlisted_nodes()
     }
 

@@ -1,61 +1,64 @@
 //! A recovered node, and the nodes that it does not list: those that it has removed, and those that joined after the last
-//! entry of its root replica. It never checks them, so their own health checks decide which side goes on.
+//! entry of its root replica. It learns of them from their health checks.
 //!
 //! Guards: the two sides do not both go on serving. The node that stops keeps its directory, and is not marked as removed.
-
-use std::io::{self, ErrorKind};
 
 use corering_engine::Error;
 use corering_engine::raft::RaftGroup as _;
 use corering_engine::runtime::peers::NodeId;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::control::ControlEvent;
 use crate::node::Node;
 use crate::node_info::NodeInfo;
-use crate::protocol::Refusal;
 use crate::tls::Fingerprint;
 
-/// At a node that objects to this reply to its health check. It sends the objection with its next check, or else stops.
-pub(crate) fn note_objection(node: &Node, key: &Fingerprint, reply: &Value, objection: Option<&Refusal>) {
-    let describe = |objection: &Refusal| {
-        let mut described = objection.to_json();
-        (described["run"], described["node"]) = (reply["run"].clone(), json!(node.groups.own_node().map(|it| it.0)));
-        described
-    };
-    node.peers.update_peer(key, |peer| peer.own_objection = objection.map(describe));
-    if let Some(Refusal::Refused(cause) | Refusal::Wait(cause)) = objection.filter(|_| reply["is_final"] == true) {
-        node.peers.takeovers.control.send(ControlEvent::NodeFailed(Error::invalid(format!(
-            "the cluster has gone on without this node after `corering cluster alone`, and no longer lists it. To join that \
-             cluster, start with an empty directory. This one is unchanged, and may have writes that the cluster lacks: to use \
-             it, stop the cluster's nodes first. This node had objected: {cause}"
-        ))));
+/// At the only voter of a recovery: remembers an unlisted sender of a health check, so that it gets checks and can object.
+pub(crate) fn note_sender(node: &Node, key: &Fingerprint, request: &Value) {
+    let peers = &node.peers;
+    if peers.node_id_by_key(key).is_none()
+        && let Ok(number) = serde_json::from_value(request["node"].clone())
+        && let Some(info) = NodeInfo::from_json(&request["about"]).filter(|info| info.key == *key)
+        && peers.trusts(key, request)
+        && peers.takeovers.has_sole_voter()
+    {
+        // `corering cluster discard` must find it.
+        peers.learn(|identity| {
+            if !identity.peers.contains(&info) {
+                identity.add_peers(vec![info.clone()]);
+            }
+        });
+        peers.takeovers.note_unlisted(NodeId(number), info);
     }
 }
 
-/// What a notice of removal adds for the node with this key.
-pub(crate) fn add_to_notice(node: &Node, key: &Fingerprint, request: &Value, notice: &mut Value) {
+/// Those senders that are still running and unlisted.
+pub(crate) fn nodes(node: &Node) -> Vec<(NodeId, NodeInfo)> {
+    let mut nodes = node.peers.takeovers.unlisted_nodes();
+    nodes.retain(|(_, info)| node.peers.node_id_by_key(&info.key).is_none());
+    nodes
+}
+
+/// Why the first of them fails its health checks.
+pub(super) fn describe_objection(node: &Node) -> Option<String> {
+    nodes(node).into_iter().find_map(|(number, info)| {
+        let (address, cause) = (info.client_address, node.peers.peer(&info.key).unreachable?);
+        Some(format!("node {number} at {address} is unknown to a recovered node, and does not accept it: {cause}"))
+    })
+}
+
+/// Whether this node's notice of removal holds even if the node with this key objects to a recovery.
+pub(crate) fn is_removal_final(node: &Node, key: &Fingerprint, request: &Value) -> bool {
     let status = node.root_group.status();
     let may_give_way = node.peers.trusts(key, request) && status.members.iter().filter(|it| it.is_voter).count() == 1;
-    notice["run"] = node.peers.run.into();
-    notice["is_final"] = (status.leader == Some(status.id) && !may_give_way).into();
+    status.leader == Some(status.id) && !may_give_way
 }
 
-/// At a recovered node: treats the objection in a health check as if it were the reply to one.
-pub(crate) fn hear_objection(node: &Node, key: &Fingerprint, request: &Value) {
-    let (peers, objection) = (&node.peers, &request["objection"]);
-    if objection["run"] != peers.run || peers.node_id_by_key(key).is_some() || !peers.trusts(key, request) {
-        return;
-    }
-    if let Some(cause) = objection["refused"].as_str() {
-        peers.takeovers.stop_at(peers, &io::Error::new(ErrorKind::PermissionDenied, cause));
-    }
-    let cause = objection["refused"].as_str().or(objection["wait"].as_str());
-    if let Some((cause, number)) = cause.zip(serde_json::from_value(objection["node"].clone()).ok()) {
-        let address = NodeInfo::from_json(&request["about"]).map(|info| info.client_address).unwrap_or_default();
-        let text = format!(
-            "node {number} at {address} joined after the last entry of this node's root replica, and objects: {cause}"
-        );
-        peers.takeovers.note_unlisted(NodeId(number), text);
-    }
+/// At the node that gets such a notice.
+pub(crate) fn stop(node: &Node, objection: &str) {
+    node.peers.takeovers.control.send(ControlEvent::NodeFailed(Error::invalid(format!(
+        "the cluster has gone on without this node after `corering cluster alone`, and no longer lists it. To join that \
+         cluster, start with an empty directory. This one is unchanged, and may have writes that the cluster lacks: to use it, \
+         stop the cluster's nodes first. This node had objected: {objection}"
+    ))));
 }
