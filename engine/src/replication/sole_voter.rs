@@ -119,7 +119,9 @@ async fn apply_log(
     }
     update_superblock(&fs, |superblock| skip_commits(superblock, &**host))?;
     let gap = INDEX_GAP + u64::from(own.node.0) * NODE_INDEX_GAP % INDEX_GAP;
-    let (term, index) = (Term(record.hard_state.term.0 + TERM_GAP), LogIndex(log.last_index().0 + gap));
+    // The log may lack the indexes of the earlier recoveries, each of which has added less than two gaps.
+    let last = log.last_index().0.max(record.hard_state.term.0 / TERM_GAP * 2 * INDEX_GAP);
+    let (term, index) = (Term(record.hard_state.term.0 + TERM_GAP), LogIndex(last + gap));
     let bootstrap = Bootstrap { cluster: record.cluster, id, members, last_included: LogId { term, index } };
     Ok((record, bootstrap))
 }
