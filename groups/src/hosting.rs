@@ -1,13 +1,14 @@
 //! The directories of data groups on this node: each is fetched, run and finally deleted by one thread.
 //!
 //! Guards: a directory is left alone while another replica on this node has its first slot, because
-//! that one may still create it (law 19). A whole replica is discarded only with its leader's consent.
+//! that one may still create it (law 19). A whole replica is discarded only with its leader's consent,
+//! and for a recovered leader that is the only voter only once the snapshot has arrived.
 //! Crash leaves: whole replicas, and directories without a valid `member`, which are deleted once
 //! their group has a leader. Until then, they may be damaged replicas with the last copy of the data.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,7 +28,8 @@ use crate::calls::CallResult;
 use crate::frames::{Call, GroupTransport};
 use crate::node::SILENT_AFTER;
 use crate::report::{ReplicaReport, TransferReport};
-use crate::{CallError, Ended, Environment, GroupId, Groups, LocalReplica};
+use crate::staging::{install_staged, recover_staged};
+use crate::{CallError, Ended, Environment, GroupId, Groups, LocalReplica, recoveries};
 
 #[derive(Default)]
 pub(crate) struct Hosted {
@@ -46,13 +48,18 @@ enum ThreadState {
     Failed,
 }
 
+pub(crate) fn list_groups_dir(fs: &dyn Fs) -> Result<Vec<String>> {
+    match fs.list(Path::new(GROUPS_DIR)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        names => names.map_err(|error| Error::io("list", fs.root().join(GROUPS_DIR), error)),
+    }
+}
+
 pub(crate) fn scan(fs: &Arc<dyn Fs>, env: &dyn Environment) -> Result<BTreeMap<GroupId, Hosted>> {
-    let names = match fs.list(Path::new(GROUPS_DIR)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        names => names.map_err(|error| Error::io("list", fs.root().join(GROUPS_DIR), error))?,
-    };
-    let describe = |group| {
-        let host = env.host(group)?;
+    recover_staged(&**fs)?;
+    let names = list_groups_dir(&**fs)?;
+    let describe = |group: GroupId| {
+        let host = env.host(&group.dir())?;
         // A process that was killed may not have synced the removal of a marker.
         host.fs().sync_dir(Path::new("")).map_err(|error| Error::io("sync", host.fs().root(), error))?;
         let slots = if has_replica(&host)? { stored_slots(&host.fs())? } else { None };
@@ -61,7 +68,7 @@ pub(crate) fn scan(fs: &Arc<dyn Fs>, env: &dyn Environment) -> Result<BTreeMap<G
     names.iter().filter_map(|name| GroupId::from_dir_name(name)).map(describe).collect()
 }
 
-fn remove_tree(fs: &dyn Fs, path: &Path) -> io::Result<()> {
+pub(crate) fn remove_tree(fs: &dyn Fs, path: &Path) -> io::Result<()> {
     match fs.list(path) {
         Ok(names) => {
             names.iter().try_for_each(|name| remove_tree(fs, &path.join(name)))?;
@@ -76,6 +83,7 @@ fn remove_tree(fs: &dyn Fs, path: &Path) -> io::Result<()> {
 pub fn delete_replica(fs: &dyn Fs, group: GroupId) -> Result<()> {
     let dir = group.dir();
     let delete = || {
+        remove_tree(fs, &group.staging_dir())?;
         if fs.exists(&dir)? {
             remove_tree(fs, &dir.join(MEMBER_FILE))?;
             fs.sync_dir(&dir)?;
@@ -86,15 +94,16 @@ pub fn delete_replica(fs: &dyn Fs, group: GroupId) -> Result<()> {
 }
 
 impl Groups {
-    pub(crate) fn create_directory(&self, group: GroupId) -> Result<Arc<dyn Host>> {
+    /// `dir` is in the directory of the groups.
+    pub(crate) fn create_directory(&self, dir: &Path) -> Result<Arc<dyn Host>> {
         let fs = self.root.host.fs();
-        for (parent, dir) in [("", Path::new(GROUPS_DIR)), (GROUPS_DIR, &group.dir())] {
+        for (parent, dir) in [("", Path::new(GROUPS_DIR)), (GROUPS_DIR, dir)] {
             let created = fs.create_dir(dir).or_else(|error| if fs.exists(dir)? { Ok(()) } else { Err(error) });
             created
                 .and_then(|()| fs.sync_dir(Path::new(parent)))
                 .map_err(|error| Error::io("create", fs.root().join(dir), error))?;
         }
-        self.env.host(group)
+        self.env.host(dir)
     }
 
     fn update_hosted(&self, group: GroupId, update: impl FnOnce(&mut Hosted)) {
@@ -209,6 +218,8 @@ impl Groups {
                     );
                     self.fetch(group, Some(id), executor).await?
                 }
+                // The group may list a replica instead whose transfer was interrupted.
+                (Ended::Stopped, id) if self.depends_on_leader(group) => self.fetch(group, Some(id), executor).await?,
                 (Ended::Stopped, _) => false,
             };
         }
@@ -237,17 +248,25 @@ impl Groups {
         self.call(executor, group, Call::IsRemoved(id)).await == Ok(true) && !self.env.is_disputed(group)
     }
 
+    /// Whether the group was recovered and has one voter, so that an old replica may be the only other copy.
+    fn depends_on_leader(&self, group: GroupId) -> bool {
+        self.view.lock().groups.get(&group).is_some_and(|it| recoveries(it.term) > 0 && it.members.voters.len() <= 1)
+    }
+
     /// Receives a snapshot, in place of the replica `old`. Returns false if the node is stopping, or
     /// needs neither of them.
     async fn fetch(&self, group: GroupId, old: Option<ReplicaId>, executor: &Rc<dyn Executor>) -> Result<bool> {
-        let transfer = Arc::<SnapshotTransfer>::default();
+        let (transfer, mut target) = (Arc::<SnapshotTransfer>::default(), old.is_none().then(|| group.dir()));
         self.update_hosted(group, |hosted| hosted.transfer = Some(Arc::clone(&transfer)));
         while !self.is_stopping.load(Ordering::Relaxed) {
             let mut pause = self.tick();
             if self.wanted_groups().contains(&group) && !(old.is_some() && self.env.is_disputed(group)) {
-                match self.try_fetch(group, &transfer, executor).await {
-                    Ok(host) => {
-                        let slots = stored_slots(&host.fs())?;
+                match self.try_fetch(group, &mut target, &transfer, executor).await {
+                    Ok(()) => {
+                        if target == Some(group.staging_dir()) {
+                            install_staged(&*self.root.host.fs(), group)?;
+                        }
+                        let slots = stored_slots(&self.env.host(&group.dir())?.fs())?;
                         self.update_hosted(group, |hosted| (hosted.slots, hosted.transfer) = (slots, None));
                         return Ok(true);
                     }
@@ -268,27 +287,46 @@ impl Groups {
         Ok(false)
     }
 
+    /// The directory for the snapshot that replaces a whole replica.
+    fn choose_target(&self, group: GroupId) -> Result<PathBuf> {
+        if !self.depends_on_leader(group) {
+            return Ok(group.dir());
+        }
+        let (fs, needed) = (self.root.host.fs(), self.view.lock().groups.get(&group).map_or(0, |it| it.table_bytes));
+        if fs.space().is_some_and(|space| space.free < needed) {
+            return Err(Error::invalid(format!(
+                "the disk lacks {needed} bytes beside the old replica, which is the only other copy. Add space, or stop this \
+                 node and run `corering cluster discard {} --group {group}`",
+                fs.root().display()
+            )));
+        }
+        Ok(group.staging_dir())
+    }
+
+    /// Sets `target` once it writes there, because later attempts continue in the same directory.
     async fn try_fetch(
         &self,
         group: GroupId,
+        target: &mut Option<PathBuf>,
         transfer: &SnapshotTransfer,
         executor: &Rc<dyn Executor>,
-    ) -> CallResult<Arc<dyn Host>> {
+    ) -> CallResult<()> {
         let (node, (leader, _)) = self.own_node().zip(self.leader_of(group)).ok_or(CallError::Unavailable)?;
-        let id = self.new_replica_id();
+        let (id, dir) = (self.new_replica_id(), target.clone().map_or_else(|| self.choose_target(group), Ok)?);
         let mut stream = self.open_stream(&**executor, leader, self.call(&**executor, group, Call::Snapshot).await?);
         stream.sender_leads = Some(group);
-        let (host, member) = (self.create_directory(group)?, Member { id, node, is_voter: false, metadata: [].into() });
+        let host = self.create_directory(target.insert(dir))?;
+        let member = Member { id, node, is_voter: false, metadata: [].into() };
         let received = receive_snapshot(&host, executor, member, &mut stream, transfer).await?;
-        received.join_with(self.cluster_of(group), self.root.raft.algorithm())?;
-        Ok(host)
+        Ok(received.join_with(self.cluster_of(group), self.root.raft.algorithm())?)
     }
 
     /// [`Ended::Stopped`] means that the node is stopping, or that the replica was removed.
     async fn run_replica(&self, group: GroupId, executor: &Rc<dyn Executor>) -> Result<(Ended, ReplicaId)> {
         let peers = Arc::new(GroupTransport { group, peers: Arc::clone(&self.peers) });
         let disk_probe = Arc::clone(&self.root.disk_probe);
-        let (local, tasks) = LocalReplica::load(group, self.env.host(group)?, peers, self.config.raft, disk_probe)?;
+        let (local, tasks) =
+            LocalReplica::load(group, self.env.host(&group.dir())?, peers, self.config.raft, disk_probe)?;
         let (_keeps_running, released) = pending::<()>(None);
         let (env, replica, mut pause) = (Arc::clone(&self.env), Arc::clone(&local), self.tick() / 8);
         let main: ShardMain = Box::new(move |executor| {

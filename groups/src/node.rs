@@ -3,6 +3,7 @@
 //! Guards: until the cluster has grown, it sends nothing and runs no timer while all nodes reach each other.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -59,8 +60,8 @@ pub enum SplitCheck {
 /// What the daemon, or the simulation, does for the groups. Futures run on the replica's thread,
 /// which also builds its proposals and so must not block.
 pub trait Environment: Send + Sync {
-    /// A host for [`GroupId::dir`], which exists.
-    fn host(&self, group: GroupId) -> Result<Arc<dyn Host>>;
+    /// A host for a [`GroupId::dir`] or [`GroupId::staging_dir`], which exists.
+    fn host(&self, dir: &Path) -> Result<Arc<dyn Host>>;
     /// Runs the Raft node of a data group. It never blocks, so groups can share a thread.
     fn start_raft(&self, host: &dyn Host, main: ShardMain) -> Result<()> {
         host.start_worker("corering-group", main)?.started()

@@ -260,7 +260,7 @@ impl Groups {
         executor: &Rc<dyn Executor>,
     ) -> Result<()> {
         let (child, id) = (GroupId::of(split.given), local.raft.status().id);
-        replica.split(split, local.raft.algorithm(), executor, &|| self.create_directory(child)).await?;
+        replica.split(split, local.raft.algorithm(), executor, &|| self.create_directory(&child.dir())).await?;
         tracing::info!("group {} has given the slots {} to group {child}", local.group, split.given);
         // In this order, so that some replica on this node has the slots all the time.
         if split.voters.iter().any(|voter| voter.parent == id) {

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use super::catalog::Snapshot;
 use super::directory_lock::{DirectoryLock, create_node_file};
 use super::groups::kept_entries::KeptEntries;
+use super::groups::refusals::Refusals;
 use super::groups::roster::Roster;
 use super::groups::share::Share;
 use super::node_dir::NodeDir;
@@ -50,6 +51,7 @@ pub struct NodeIdentity {
     pub(crate) roster: Option<Roster>,
     /// For the groups of this node that were recovered, here or elsewhere.
     pub(crate) kept_entries: KeptEntries,
+    pub(crate) refusals: Refusals,
 }
 
 pub fn hex(bytes: &[u8]) -> String {
@@ -98,6 +100,7 @@ impl NodeIdentity {
                     share: None,
                     roster: None,
                     kept_entries: KeptEntries::default(),
+                    refusals: Refusals::default(),
                 };
                 create_node_file(dir, identity.encode().as_bytes())?;
                 Ok(identity)
@@ -125,6 +128,7 @@ impl NodeIdentity {
         if std::mem::take(&mut self.is_root_discarded) {
             self.removals = Removals::default();
         }
+        self.refusals.forget(GroupId::ROOT);
         let is_root = |group| group == GroupId::ROOT.0;
         self.kept_entries.retain_before(|group| if is_root(group) { 0 } else { u64::MAX });
         self.kept_entries.adopt_origins(&kept, is_root);
@@ -153,6 +157,7 @@ impl NodeIdentity {
             share: if value["share"].is_null() { None } else { Some(Share::from_json(&value["share"])?) },
             roster: if value["roster"].is_null() { None } else { Some(Roster::from_json(&value["roster"])?) },
             kept_entries: KeptEntries::from_json(&value["kept_entries"]),
+            refusals: Refusals::from_json(&value["refusals"]),
             catalog: match value.get("catalog") {
                 Some(saved) => Arc::new(Snapshot::from_json(saved, &Snapshot::default())?),
                 None => Arc::default(),
@@ -177,6 +182,7 @@ impl NodeIdentity {
             "share": self.share.as_ref().map(Share::to_json),
             "roster": self.roster.as_ref().map(Roster::to_json),
             "kept_entries": self.kept_entries.to_json(usize::MAX),
+            "refusals": self.refusals.to_json(),
             "catalog": self.catalog.to_json(&Snapshot::default()),
         })
         .to_string()

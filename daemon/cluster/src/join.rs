@@ -24,13 +24,14 @@ use corering_engine::runtime::{Executor, Host, LocalFuture};
 use corering_engine::{Error, Options};
 use corering_exec::exit;
 use corering_exec::exit::Failure;
+use corering_groups::{GroupId, install_staged};
 use serde_json::{Value, json};
 
 use super::access::Protection;
 use super::chunks::FramedChunks;
 use super::directory_lock::DirectoryLock;
 use super::groups::kept_entries::KeptEntries;
-use super::groups::recovery::stored_replicas;
+use super::groups::recovery::{host_at, stored_replicas};
 use super::groups::share::{self, Share};
 use super::identity::{NodeIdentity, Secret, random_bytes, unhex};
 use super::invitation::{Invitation, invite, is_address, ticket};
@@ -292,6 +293,8 @@ pub fn join(
         targets.push(target);
     }
     let (mut deadline, mut attempt, mut last_logged) = (Instant::now() + JOIN_TIMEOUT, 0, String::new());
+    // Decided once, because later attempts continue in the same directory.
+    let mut keeps_old = None;
     loop {
         let target = &targets[attempt % targets.len()];
         let failure = match request_join(dir, target, addresses, &tls, &identity, protection) {
@@ -316,9 +319,12 @@ pub fn join(
                     let started_at = Instant::now();
                     let socket = stream.get_ref().try_clone().ok();
                     let cluster = cluster_id(&identity.secret);
+                    let is_recovered = KeptEntries::from_json(&reply["kept_entries"]) != KeptEntries::default();
+                    let is_staged =
+                        *keeps_old.get_or_insert(is_recovered && has_replica(&dir.host()?).unwrap_or(false));
                     let install = || {
                         mark_restoring(dir)?;
-                        install_snapshot(dir, member, stream, cluster, algorithm, Arc::clone(transfer))
+                        fetch_replica(dir, is_staged, member, stream, cluster, algorithm, Arc::clone(transfer))
                     };
                     let Some(received) = unless_stopped(install, socket, &should_stop) else { return Ok(false) };
                     if started_at.elapsed() > JOIN_TIMEOUT {
@@ -327,6 +333,9 @@ pub fn join(
                     }
                     match received {
                         Ok(()) => {
+                            if is_staged {
+                                install_staged(&*dir.host()?.fs(), GroupId::ROOT)?;
+                            }
                             tracing::info!("joined the cluster of the node at {}", target.address);
                             identity.needs_rebuild = false;
                             return identity.save(&mut lock).map(|()| true);
@@ -520,8 +529,10 @@ pub(crate) fn run_on_thread(
     result
 }
 
-fn install_snapshot(
+/// With `is_staged`, the old replica stays: after a recovery, `corering cluster alone` may need it for the data groups.
+fn fetch_replica(
     dir: &NodeDir,
+    is_staged: bool,
     member: Member,
     stream: OutgoingStream,
     cluster: u64,
@@ -530,6 +541,7 @@ fn install_snapshot(
 ) -> Result<(), Error> {
     run_on_thread(dir, "corering-fill", move |host, executor| {
         Box::pin(async move {
+            let host = if is_staged { host_at(&host, &GroupId::ROOT.staging_dir())? } else { host };
             receive_snapshot(&host, &executor, member, &mut FramedChunks(stream), &transfer)
                 .await?
                 .join_with(cluster, algorithm)

@@ -154,11 +154,12 @@ impl Node {
             config;
         let (own_control, key) = (control.clone(), dir.key().cloned());
         let (lock, identity) = NodeIdentity::lock_and_load(&dir)?;
+        identity.refusals.check(&dir)?;
         let saved_catalog = Arc::clone(&identity.catalog);
         let takeovers = groups::takeover::Takeovers::read(&dir, &identity, failover, control.clone());
         let peer_directory = Arc::new(PeerDirectory::new(lock, identity, access, takeovers, failover)?);
-        // From now on restored replicas are ordinary ones, which a later join must leave alone.
-        peer_directory.update_identity(|identity| identity.share = None)?;
+        // From now on restored replicas are ordinary ones, which a later join must leave alone. Refused ones are gone.
+        peer_directory.update_identity(|identity| (identity.share, identity.refusals) = Default::default())?;
         let (catalog, catalog_workers) = Catalog::new(Arc::clone(&peer_directory), saved_catalog);
         let dial = Arc::clone(&peer_directory) as Arc<dyn Dial>;
         let links = Arc::new(PeerLinks::new(dial, may_overtake).with_heartbeats(is_heartbeat));

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use corering_cluster::groups::recovery::stored_replicas;
+use corering_cluster::groups::refusals::refused_groups;
 use corering_cluster::join::LOST_IDENTITY;
 use corering_cluster::node_dir::NodeDir;
 use corering_engine::Error;
@@ -117,12 +118,20 @@ pub fn run_stat(matches: &ArgMatches) -> Result<(), Failure> {
     let key = encryption::key(matches)?;
     let stat = check::stat_with_key(&dir, key.as_ref()).map_err(with_locked_hint)?;
     let dir = NodeDir::new(dir, key);
-    let (last, (group_lines, groups)) = (LastEntry::read(&dir)?, stat_groups(&dir)?);
+    let (last, (mut group_lines, groups)) = (LastEntry::read(&dir)?, stat_groups(&dir)?);
+    // A damaged file `node` must not hide the logs.
+    let refused = Vec::from_iter(refused_groups(&dir).unwrap_or_default().iter().map(GroupId::to_string));
+    if !refused.is_empty() {
+        group_lines += &format!("another node has refused this node's recovery of the groups {}\n", refused.join(","));
+    }
     if matches.get_flag("json") {
         let mut json = stat_json(&stat);
         json["last_entry"] = last.map_or(Value::Null, |last| last.to_json());
         if !groups.is_empty() {
             json["groups"] = groups.into();
+        }
+        if !refused.is_empty() {
+            json["refused_recoveries"] = refused.into();
         }
         exit::print(format_args!("{json}\n"))
     } else {

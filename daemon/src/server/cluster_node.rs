@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use corering_cluster::control::ControlEvent;
+use corering_cluster::groups::recovery::recover_replacements;
 use corering_cluster::join::AdvertisedAddresses;
 use corering_cluster::leadership_transfer::ReleaseClients;
 use corering_cluster::node::{Node, NodeConfig};
@@ -104,6 +105,7 @@ pub fn run(program: &mut ProcessState) -> Result<(), Failure> {
     let cluster_listeners = bind_cluster_port(&program.listen_settings(), addresses.cluster_port)?;
     let metrics = program.metrics()?;
     let dir = NodeDir::of(&program.settings);
+    recover_replacements(&dir)?;
     join::check_directory(&dir)?;
     let shared_secret = shared_secret(&program.settings)?;
     if join::must_join(&dir)? && !joining::receive_snapshot(program, &addresses, shared_secret.as_ref())? {

@@ -12,16 +12,16 @@ use crate::common::{Client, corering, until};
 use crate::group_failures::two_groups;
 use crate::group_operations::{await_status, join, tool};
 
-fn alone(cluster: &Cluster, node: usize, groups: &str) {
+pub fn alone(cluster: &Cluster, node: usize, groups: &str) {
     tool(0, &["cluster", "alone", "--group", groups, "--discard-newer"], &[&cluster.dir(node)]);
 }
 
-fn discard(cluster: &Cluster, node: usize, groups: &str, status: i32) -> String {
+pub fn discard(cluster: &Cluster, node: usize, groups: &str, status: i32) -> String {
     tool(status, &["cluster", "discard", "--group", groups], &[&cluster.dir(node)])
 }
 
 /// Node 0 runs a recovery of all groups, and the others are stopped.
-fn recover_node_0(cluster: &mut Cluster) {
+pub fn recover_node_0(cluster: &mut Cluster) {
     (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
     alone(cluster, 0, "all");
     cluster.start(0, &[]);
@@ -34,7 +34,7 @@ fn remove_the_others(cluster: &Cluster) {
 }
 
 /// The log of a node that exits with status 1, at its start or later.
-fn log_of_failure(cluster: &mut Cluster, node: usize) -> String {
+pub fn log_of_failure(cluster: &mut Cluster, node: usize) -> String {
     let (status, log) = cluster.launch(node, &[]).map_or_else(|it| it, |mut node| (node.wait(), node.log_text()));
     assert_eq!(status.code(), Some(1), "{log}");
     log
@@ -44,13 +44,13 @@ fn items<'a>(value: &'a Value, name: &str) -> &'a [Value] {
     field(value, name).as_array().unwrap_or_default()
 }
 
-fn reply(cluster: &Cluster, node: usize, command: &str) -> Option<String> {
+pub fn reply(cluster: &Cluster, node: usize, command: &str) -> Option<String> {
     let words = Vec::from_iter(command.split(' '));
     let reply = Client::try_connect(cluster.port(node)).and_then(|mut client| client.try_call(&words));
     reply.ok().filter(|reply| !reply.is_error()).map(|reply| text(&reply))
 }
 
-fn run(cluster: &Cluster, node: usize, command: &str) {
+pub fn run(cluster: &Cluster, node: usize, command: &str) {
     until(command, || reply(cluster, node, command).is_some());
 }
 
@@ -308,6 +308,7 @@ fn a_group_whose_split_a_recovery_has_missed_is_discarded_only_on_request() {
     cluster.start(0, &[]);
     let log = log_of_failure(&mut cluster, 2);
     assert!(log.contains("group 8192 has missed the split of group 12288"), "{log}");
+    assert!(log_of_failure(&mut cluster, 2).contains("has refused this node's recovery"));
     let refusal = tool(5, &["cluster", "alone", "--group", "8192", "--discard-newer"], &[&cluster.dir(2)]);
     assert!(refusal.contains("has missed the split of group 12288"), "{refusal}");
     cluster.stop(0);

@@ -66,8 +66,12 @@ fn a_voter_that_meets_the_recovered_node_first_waits_for_the_rest_of_its_quorum(
             cluster.start(2, &[]);
             await_status(&cluster, "1 of 3 voters can fail");
         } else {
-            // The refusal has ended the permission to discard.
+            // As after a power loss, when the refused node starts first.
             (0..2).for_each(|node| cluster.stop(node));
+            let (status, log) = cluster.launch(2, &[]).err().expect("it does not start");
+            assert!(status.code() == Some(1) && log.contains("has refused this node's recovery"), "{status}: {log}");
+            assert!(tool(0, &["stat"], &[&cluster.dir(2)]).contains("has refused this node's recovery"));
+            tool(0, &["cluster", "alone", "--group", "all"], &[&cluster.dir(2)]);
             [2, 0].into_iter().for_each(|node| cluster.start(node, &[]));
             until("node 0 keeps its entries", || {
                 cluster.nodes[2].as_ref().unwrap().log_text().contains("node 0 has newer entries")

@@ -47,6 +47,7 @@ mod group_failures;
 mod group_operations;
 mod group_recovery;
 mod group_restore;
+mod group_second_recovery;
 mod group_services;
 mod history;
 mod hostile_clients;

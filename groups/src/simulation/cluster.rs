@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +31,7 @@ struct SimEnvironment {
     node: NodeId,
     closing: Arc<Mutex<Vec<(NodeId, SlotRange)>>>,
     failures: Arc<Mutex<BTreeMap<NodeId, String>>>,
-    hosts: BTreeMap<GroupId, Arc<dyn Host>>,
+    hosts: BTreeMap<PathBuf, Arc<dyn Host>>,
     holders: Arc<Mutex<BTreeSet<u16>>>,
     disputing: Arc<Mutex<BTreeSet<NodeId>>>,
     blocked_for: Arc<Mutex<BTreeMap<NodeId, Duration>>>,
@@ -43,8 +44,8 @@ impl SimEnvironment {
 }
 
 impl Environment for SimEnvironment {
-    fn host(&self, group: GroupId) -> Result<Arc<dyn Host>> {
-        Ok(Arc::clone(&self.hosts[&group]))
+    fn host(&self, dir: &Path) -> Result<Arc<dyn Host>> {
+        Ok(Arc::clone(&self.hosts[dir]))
     }
 
     fn may_hold_data(&self, member: &Member) -> bool {
@@ -72,7 +73,7 @@ impl Environment for SimEnvironment {
 
     fn on_failure(&self, group: GroupId, error: Error) {
         // After a crash point, all I/O of the dying process fails.
-        if self.hosts[&GroupId(0)].fs().exists("".as_ref()).is_ok() {
+        if self.hosts[&GroupId(0).dir()].fs().exists("".as_ref()).is_ok() {
             self.failures.lock().insert(self.node, format!("the replica of group {group} has failed: {error}"));
         }
     }
@@ -220,9 +221,9 @@ impl Cluster {
         }
         self.processes.borrow_mut().insert(node, self.disk_errors(node));
         let (this, sim) = (Rc::clone(self), self.world.machine(node));
-        let group_host = |slot| (GroupId(slot), sim.host_at(GroupId(slot).dir().to_str().unwrap()));
+        let dirs = (0..SLOTS).step_by(256).flat_map(|slot| [GroupId(slot).dir(), GroupId(slot).staging_dir()]);
         let env = Arc::new(SimEnvironment {
-            hosts: (0..SLOTS).step_by(256).map(group_host).collect(),
+            hosts: dirs.map(|dir| (dir.clone(), sim.host_at(dir.to_str().unwrap()))).collect(),
             holders: Arc::clone(&self.holders),
             blocked_for: Arc::clone(&self.blocked_for),
             node,

@@ -5,8 +5,8 @@ use std::sync::mpsc::Receiver;
 
 use corering_engine::backup::ClusterBackupOptions;
 use corering_engine::raft::store::RaftStore;
-use corering_engine::raft::{FeatureLevel, RaftGroup as _};
-use corering_engine::replication::make_sole_voter;
+use corering_engine::raft::{FeatureLevel, Member, RaftGroup as _};
+use corering_engine::replication::make_sole_voter_as;
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::slots::SlotRange;
 use corering_engine::{BackupReport, Options};
@@ -88,16 +88,18 @@ fn a_crash_at_each_write_of_a_backup_leaves_the_earlier_one_or_the_new_one() {
     });
 }
 
-/// Starts to make the first node's replica the only voter of the first group.
-fn start_recovery(cluster: &Cluster) -> Receiver<corering_engine::Result<()>> {
+/// Starts to make the node's replica the only voter of the first group.
+fn start_recovery(cluster: &Cluster, node: NodeId) -> Receiver<corering_engine::Result<()>> {
     let (sender, receiver) = std::sync::mpsc::channel();
-    let sim = cluster.world.machine(FIRST);
+    let sim = cluster.world.machine(node);
     let dir = GroupId(0).dir();
     let host = sim.host_at(dir.to_str().unwrap());
     let executor = sim.executor("tool");
     let options = Options { segment_bytes: 64 << 10, ..Options::default() };
     drop(sim.spawn("tool", async move {
-        sender.send(make_sole_voter(&host, &dir, options, &executor, &|_| unreachable!()).await)
+        let id = RaftStore::peek_record(&host.fs()).unwrap().id;
+        let own = Member { id, node, is_voter: true, metadata: [].into() };
+        sender.send(make_sole_voter_as(&host, &dir, options, &executor, &|_| unreachable!(), Some(&own)).await)
     }));
     receiver
 }
@@ -120,11 +122,11 @@ fn recover_with_crash(seed: u64, point: u64) -> bool {
             (0..3).for_each(|node| cluster.crash(NodeId(node), CrashKind::Machine));
             let (sim, mut has_crashed) = (cluster.world.machine(FIRST), false);
             sim.crash_at(sim.crash_points() + point, Phase::Before);
-            let mut result = start_recovery(cluster);
+            let mut result = start_recovery(cluster, FIRST);
             if cluster.world.run_for(5000 * MS).is_err() {
                 has_crashed = true;
                 cluster.crash(FIRST, CrashKind::Machine);
-                result = start_recovery(cluster);
+                result = start_recovery(cluster, FIRST);
                 assert!(cluster.world.run_for(5000 * MS).is_ok());
             }
             sim.clear_crash_point();
@@ -159,6 +161,60 @@ fn one_replica_recovers_its_group_despite_a_crash_at_each_write() {
     assert!(points.iter().all(|points| *points > 20));
 }
 
+/// A follower of the recovered replica crashes at this write. Returns false if it was rebuilt before that.
+fn rebuild_after_recovery_with_crash(seed: u64, point: u64) -> bool {
+    let scenario = |cluster: &Rc<Cluster>| {
+        cluster.split_into(1);
+        write(cluster, 1);
+        cluster.settle();
+        cluster.run_for(FAILOVER);
+        cluster.node_ids().for_each(|node| cluster.crash(node, CrashKind::Machine));
+        let recover = |node| {
+            let result = start_recovery(cluster, node);
+            assert!(cluster.world.run_for(5000 * MS).is_ok());
+            result.try_recv().unwrap().unwrap_or_else(|error| panic!("point {point}: {error}"));
+            cluster.crash(node, CrashKind::Machine);
+        };
+        recover(FIRST);
+        let (follower, sim) = (NodeId(1), cluster.world.machine(NodeId(1)));
+        let stored_id = || RaftStore::peek_record(&sim.host_at("groups/00000").fs()).ok().map(|record| record.id);
+        let old = stored_id();
+        [FIRST, follower].into_iter().for_each(|node| cluster.start(node));
+        let is_fetching = || sim.host().fs().exists(&GroupId(0).staging_dir()).unwrap();
+        cluster.wait_for("the transfer", 50 * FAILOVER, || cluster.world.run_for(MS / 20).is_ok() && is_fetching());
+        sim.crash_at(sim.crash_points() + point, Phase::Before);
+        let mut has_crashed = false;
+        cluster.wait_for("the rebuild", 50 * FAILOVER, || {
+            has_crashed = cluster.world.run_for(MS).is_err();
+            let runs = || cluster.nodes.borrow()[&follower].replica(GroupId(0)).is_some();
+            has_crashed || runs()
+        });
+        sim.clear_crash_point();
+        cluster.crash(follower, if seed % 2 == 0 { CrashKind::Machine } else { CrashKind::Process });
+        cluster.crash(FIRST, CrashKind::Machine);
+        crate::recover_staged(&*sim.host().fs()).unwrap();
+        cluster.crash(follower, CrashKind::Machine);
+        assert!(has_crashed || stored_id() != old);
+        // The recovered node is lost. Either replica has the keys.
+        recover(follower);
+        [follower, NodeId(2)].into_iter().for_each(|node| cluster.start(node));
+        for key in keys() {
+            assert_eq!(cluster.block_on(async move |cluster| cluster.get(&key).await).unwrap(), Some(vec![1]));
+        }
+        assert_eq!(sim.host().fs().list("groups".as_ref()).unwrap(), ["00000"], "point {point}");
+        has_crashed
+    };
+    with_cluster(seed, 3, Link::RELIABLE, |_| (), scenario)
+}
+
+#[test]
+fn a_follower_of_a_recovery_has_a_whole_replica_at_each_write_of_its_rebuild() {
+    let count = |seed| (0..).take_while(|point| rebuild_after_recovery_with_crash(seed, *point)).count();
+    let points = for_each_seed(0..2, count);
+    println!("crash points: {points:?}");
+    assert!(points.iter().all(|points| *points > 40));
+}
+
 #[test]
 fn a_recovered_group_neither_gains_voters_nor_splits_while_a_node_is_down() {
     for_each_seed(0..3, |seed| {
@@ -174,7 +230,7 @@ fn a_recovered_group_neither_gains_voters_nor_splits_while_a_node_is_down() {
                 let voters = group().unwrap().members.voters;
                 let down = cluster.node_ids().find(|node| !voters.contains(node)).unwrap();
                 cluster.node_ids().for_each(|node| cluster.crash(node, CrashKind::Machine));
-                let result = start_recovery(cluster);
+                let result = start_recovery(cluster, FIRST);
                 assert!(cluster.world.run_for(5000 * MS).is_ok());
                 result.try_recv().unwrap().unwrap();
                 cluster.crash(FIRST, CrashKind::Machine);
@@ -213,7 +269,7 @@ fn a_recovered_group_keeps_its_feature_level() {
             // This saves the record.
             store.record_no_vote_period(store.record().no_vote_ns + 1).unwrap();
             drop(store);
-            let result = start_recovery(cluster);
+            let result = start_recovery(cluster, FIRST);
             assert!(cluster.world.run_for(5000 * MS).is_ok());
             result.try_recv().unwrap().unwrap();
             assert_eq!(RaftStore::peek_record(&fs).unwrap().group_level, FeatureLevel::GROUPS);

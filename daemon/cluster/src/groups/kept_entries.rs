@@ -3,10 +3,15 @@
 //! Guards: a replica with a newer entry than that may have acknowledged writes that the recovered one lacks.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use corering_engine::raft::{LogId, LogIndex, Term};
+use corering_engine::replication::TERM_GAP;
 use corering_groups::recoveries;
 use serde_json::{Value, json};
+
+/// The node on which a recovery ran, and a random number: a copy of its directory can be recovered again.
+pub(crate) type Origin = (u16, u32);
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct KeptEntries {
@@ -14,14 +19,19 @@ pub(crate) struct KeptEntries {
     last: BTreeMap<(u16, u64), LogId>,
     /// By group: the number of the one recovery that may overwrite newer entries.
     discarding: BTreeMap<u16, u64>,
-    /// By group: the number of its last recovery, and of the node on which that ran.
-    origins: BTreeMap<u16, (u64, u16)>,
+    /// By group: the number of its last recovery, and where that ran.
+    origins: BTreeMap<u16, (u64, Origin)>,
 }
 
 impl KeptEntries {
     /// For a recovery from a log that ends with `last`.
     pub fn keep(&mut self, group: u16, last: LogId) {
         self.last.insert((group, recoveries(last.term)), last);
+    }
+
+    /// For earlier recoveries of which the log has no entry: it was lost, or their snapshot had not arrived.
+    pub fn keep_nothing_of(&mut self, group: u16, missed: RangeInclusive<u64>) {
+        missed.for_each(|number| self.keep(group, LogId { term: Term(number * TERM_GAP), index: LogIndex::ZERO }));
     }
 
     /// Sets whether the recovery of a replica in `term` may overwrite newer entries.
@@ -31,13 +41,13 @@ impl KeptEntries {
     }
 
     /// For the recovery of this node's replica in `term`.
-    pub fn set_origin(&mut self, group: u16, term: Term, node: u16) {
-        self.origins.insert(group, (recoveries(term) + 1, node));
+    pub fn set_origin(&mut self, group: u16, term: Term, origin: Origin) {
+        self.origins.insert(group, (recoveries(term) + 1, origin));
     }
 
-    /// The node on which the group's recovery with this number ran.
-    pub fn origin(&self, group: u16, recovery: u64) -> Option<u16> {
-        self.origins.get(&group).filter(|(number, _)| *number == recovery).map(|(_, node)| *node)
+    /// Where the group's recovery with this number ran.
+    pub fn origin(&self, group: u16, recovery: u64) -> Option<Origin> {
+        self.origins.get(&group).filter(|(number, _)| *number == recovery).map(|(_, origin)| *origin)
     }
 
     pub fn adopt_origins(&mut self, other: &KeptEntries, is_wanted: impl Fn(u16) -> bool) {
@@ -85,7 +95,7 @@ impl KeptEntries {
     /// Older releases store and send none.
     pub fn from_json(value: &Value) -> KeptEntries {
         let discarding: Vec<(u16, u64)> = serde_json::from_value(value["discarding"].clone()).unwrap_or_default();
-        let origins: Vec<(u16, (u64, u16))> = serde_json::from_value(value["origins"].clone()).unwrap_or_default();
+        let origins: Vec<(u16, (u64, Origin))> = serde_json::from_value(value["origins"].clone()).unwrap_or_default();
         let (discarding, origins) = (BTreeMap::from_iter(discarding), BTreeMap::from_iter(origins));
         let mut kept = KeptEntries { last: BTreeMap::new(), discarding, origins };
         for (group, term, index) in serde_json::from_value::<Vec<_>>(value["last"].clone()).unwrap_or_default() {
@@ -103,8 +113,6 @@ fn merge_highest<K: Ord, V: Ord + Copy>(own: &mut BTreeMap<K, V>, other: BTreeMa
 
 #[cfg(test)]
 mod tests {
-    use corering_engine::replication::TERM_GAP;
-
     use super::*;
 
     fn entry(term: u64, index: u64) -> LogId {

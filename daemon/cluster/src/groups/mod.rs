@@ -8,6 +8,7 @@ mod disputes;
 pub(crate) mod kept_entries;
 mod leader_history;
 pub mod recovery;
+pub mod refusals;
 pub(crate) mod root_voters;
 pub(crate) mod roster;
 pub mod share;
@@ -16,6 +17,7 @@ pub(crate) mod survey;
 pub(crate) mod takeover;
 pub(crate) mod unlisted;
 
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -107,9 +109,9 @@ impl NodeEnvironment {
 }
 
 impl Environment for NodeEnvironment {
-    fn host(&self, group: GroupId) -> Result<Arc<dyn Host>> {
+    fn host(&self, dir: &Path) -> Result<Arc<dyn Host>> {
         self.started.get().inspect(|(_, service)| service.free_descriptors());
-        let machine = Machine::new(&self.root.root().join(group.dir()), false)?;
+        let machine = Machine::new(&self.root.root().join(dir), false)?;
         let host: Arc<dyn Host> = Arc::new(machine.with_shard_pool(Arc::clone(&self.shard_pool)));
         Ok(self.root.cipher().map(|cipher| cipher.attach_to_host(&host)).unwrap_or(host))
     }

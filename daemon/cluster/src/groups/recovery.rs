@@ -1,6 +1,7 @@
 //! The replicas in a stopped node's directory, and `corering cluster alone --group`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use corering_engine::check::check_on;
@@ -13,12 +14,12 @@ use corering_engine::runtime::host::Machine;
 use corering_engine::slots::{SLOTS, SlotRange};
 use corering_engine::{Error, Options};
 use corering_exec::exit::{self, Failure};
-use corering_groups::GroupId;
+use corering_groups::{GroupId, recover_staged, recoveries};
 
 use super::kept_entries::KeptEntries;
 use super::survey::{Survey, stored_members, stored_peers};
 use crate::directory_lock::DirectoryLock;
-use crate::identity::NodeIdentity;
+use crate::identity::{NodeIdentity, random_bytes};
 use crate::join::run_on_thread;
 use crate::node_dir::NodeDir;
 use crate::node_info::NodeInfo;
@@ -28,7 +29,12 @@ pub(super) fn host_of(root: &Arc<dyn Host>, group: GroupId) -> Result<Arc<dyn Ho
     if group.is_root() {
         return Ok(Arc::clone(root));
     }
-    let host: Arc<dyn Host> = Arc::new(Machine::new(&root.fs().root().join(group.dir()), true)?);
+    host_at(root, &group.dir())
+}
+
+/// Creates the directory, which is relative to the node's, if it is missing.
+pub(crate) fn host_at(root: &Arc<dyn Host>, dir: &Path) -> Result<Arc<dyn Host>, Error> {
+    let host: Arc<dyn Host> = Arc::new(Machine::new(&root.fs().root().join(dir), true)?);
     Ok(root.fs().cipher().map(|cipher| cipher.attach_to_host(&host)).unwrap_or(host))
 }
 
@@ -50,8 +56,18 @@ pub fn stored_replicas(dir: &NodeDir) -> Result<BTreeMap<GroupId, Arc<dyn Host>>
     Ok(replicas)
 }
 
+/// Completes or undoes the replacements of replicas that a crash has interrupted. Fails if the node is running.
+pub fn recover_replacements(dir: &NodeDir) -> Result<(), Failure> {
+    if dir.join(GROUPS_DIR).exists() {
+        let _lock = dir.exclude_node()?;
+        recover_staged(&*Machine::new(dir, false)?.fs())?;
+    }
+    Ok(())
+}
+
 /// Fails unless the directory is that of a stopped node with several groups.
 pub(super) fn lock_grown_node(dir: &NodeDir) -> Result<(DirectoryLock, NodeIdentity), Failure> {
+    recover_replacements(dir)?;
     let lock = dir.exclude_node()?;
     if !crate::join::is_node(dir)? || !dir.join(NODE_FILE).exists() || !is_split(&dir.host()?.fs())? {
         return Err(Failure::usage(format!("{} does not belong to a cluster with several groups", dir.display())));
@@ -102,6 +118,7 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
             let own = own_member(dir, &identity, group)?;
             // The conversion deletes the log.
             note_kept(&mut identity.kept_entries, group, &*host_of(&dir.host()?, group)?, &own, discard_newer)?;
+            identity.refusals.forget(group);
             identity.save(&mut lock)?;
             Ok::<_, Failure>(convert(dir, group, own, options.clone())?)
         };
@@ -141,11 +158,12 @@ fn note_kept(
     let fs = host.fs();
     let record = RaftStore::peek_record(&fs)?;
     kept.set_discarding(group.0, record.hard_state.term, discard_newer);
-    kept.set_origin(group.0, record.hard_state.term, own.node.0);
+    kept.set_origin(group.0, record.hard_state.term, (own.node.0, u32::from_le_bytes(random_bytes())));
     if !is_half_done(host, &fs.root())? {
         // Any other replica is better than one with an unreadable log.
         let last = RaftStore::peek_intact_log(&fs).map(|log| log.last()).unwrap_or_default();
         kept.keep(group.0, last);
+        kept.keep_nothing_of(group.0, recoveries(last.term) + 1..=recoveries(record.hard_state.term));
     }
     Ok(())
 }

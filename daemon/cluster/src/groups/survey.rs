@@ -12,7 +12,7 @@ use std::time::Duration;
 use corering_engine::Error;
 use corering_engine::raft::store::RaftStore;
 use corering_engine::raft::{LogId, LogIndex, Member, RaftGroup as _, Term};
-use corering_engine::replication::{last_entry, stored_slots};
+use corering_engine::replication::{is_half_done, last_entry, stored_slots};
 use corering_engine::runtime::Host;
 use corering_engine::runtime::net::connect;
 use corering_engine::runtime::peers::NodeId;
@@ -119,8 +119,12 @@ impl Survey {
     /// Fails unless this replica may overwrite those that are running.
     pub fn check(&self, group: GroupId, replica: &dyn Host, discard_newer: bool) -> Result<(), Failure> {
         let members = Vec::from_iter(stored_members(replica)?.iter().map(|member| member.node));
-        // Any running replica is better than one with an unreadable log.
-        let last = last_entry(&replica.fs()).map_or(Some(LogId::default()), |last| last.map(|last| last.log_id));
+        let last = match last_entry(&replica.fs()) {
+            Ok(Some(last)) => Some(last.log_id),
+            _ if is_half_done(replica, &replica.fs().root())? => None,
+            // Any running replica is better than one whose log is unreadable or lost.
+            _ => Some(LogId::default()),
+        };
         let slots_end = stored_slots(&replica.fs()).ok().flatten().map(|slots| slots.end());
         let objection = self.objection(group, &members, last.filter(|_| !discard_newer));
         objection.or_else(|| self.objection_to_missed_split(group, slots_end?, last?)).map_or(Ok(()), |objection| {

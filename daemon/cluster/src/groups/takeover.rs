@@ -28,6 +28,7 @@ use super::disputes::Disputes;
 use super::kept_entries::KeptEntries;
 use super::leader_history::{LeaderHistory, Lineage, Verdict};
 use super::recovery::stored_replicas;
+use super::refusals::advise_on_refusal;
 use super::survey::{advise_on_missed_split, stored_members};
 use crate::control::{ControlEvent, ControlSender};
 use crate::identity::NodeIdentity;
@@ -291,15 +292,19 @@ impl Takeovers {
             (own != other && history.recoveries(group) == Some(recoveries)).then_some((GroupId(group), own, other))
         });
         let differing = Vec::from_iter(differing);
-        let &(group, own, other) = differing.first()?;
+        let &(group, (own, _), (other, _)) = differing.first()?;
         let groups = Vec::from_iter(differing.iter().map(|(group, ..)| group.to_string())).join(",");
         let recovery = history.recoveries(group.0)?;
         let newer = [(own, &own_kept, kept), (other, kept, &own_kept)]
             .into_iter()
             .find(|(_, this, that)| that.protects_kept(group.0, recovery, this))
             .map_or_else(String::new, |(node, ..)| format!(", and node {node} had newer entries"));
+        let place = match own == other {
+            true => format!("twice on node {own}, from copies of its directory"),
+            false => format!("on both node {own} and node {other}{newer}"),
+        };
         let objection = format!(
-            "group {group} was recovered on both node {own} and node {other}{newer}. Stop the nodes that follow the recovery that \
+            "group {group} was recovered {place}. Stop the nodes that follow the recovery that \
              you give up, and run `corering cluster discard DIR --group {groups}` on each"
         );
         self.disputes.lock().note_objection(differing.iter().map(|(group, ..)| *group), &objection, Instant::now());
@@ -314,30 +319,29 @@ impl Takeovers {
             let mut alone = recovered.iter().filter(|own| own.voters.len() == 1).map(|own| GroupId(own.group));
             alone.find(|group| text.starts_with(&format!("group {group} {verdict}")))
         };
-        if let Some(group) = refused_as(LACKS_SPLIT) {
-            let advice = advise_on_missed_split(group);
-            return self.control.send(ControlEvent::NodeFailed(Error::invalid(format!("{error}. {advice}"))));
-        }
-        let Some(group) = refused_as(HAS_LEADER) else { return };
+        let (groups, advice) = if let Some(group) = refused_as(LACKS_SPLIT) {
+            (group.to_string(), format!(". {}", advise_on_missed_split(group)))
+        } else if let Some(group) = refused_as(HAS_LEADER) {
+            let others = text.split_once(WORKING_TOO).map(|(_, list)| format!(",{}", list.trim_end_matches(')')));
+            let groups = format!("{group}{}", others.unwrap_or_default());
+            let advice = advise_on_refusal(&self.dir, &groups);
+            (groups, format!(", so this node must not overwrite it after `corering cluster alone`. {advice}"))
+        } else {
+            return;
+        };
+        let alone = recovered.iter().filter(|own| own.is_sole_voter).map(|own| GroupId(own.group));
+        let refused = alone.filter(|group| groups.split(',').any(|name| name == group.to_string()));
         // The others forget their refusal when they restart.
         let saved = peers.update_identity(|identity| {
             let mut kept = self.kept_entries.lock();
             kept.end_discarding(|_| true);
             identity.kept_entries = kept.clone();
+            identity.refusals.add(refused, &text);
         });
         if let Err(failure) = saved {
             tracing::warn!("cannot record that the recovery was refused: {failure}");
         }
-        let others = text.split_once(WORKING_TOO).map(|(_, list)| format!(",{}", list.trim_end_matches(')')));
-        let groups = format!("{group}{}", others.unwrap_or_default());
-        self.control.send(ControlEvent::NodeFailed(Error::invalid(format!(
-            "{error}, so this node must not overwrite it after `corering cluster alone`. Do not empty the directory, which \
-             may have the last replica of other groups. Run `corering cluster discard {} --group {groups}`, and start \
-             this node again. To overwrite the others' replicas instead, stop their nodes, repeat \
-             `corering cluster alone` with `--discard-newer`, and start this node. Then run that `discard` command with \
-             `--discard-newer` on each of them, and start it",
-            self.dir.display()
-        ))));
+        self.control.send(ControlEvent::NodeFailed(Error::invalid(format!("{error}{advice}"))));
     }
 }
 
