@@ -63,6 +63,6 @@ pub use recovery::recoveries;
 pub use replica::{Ended, LocalReplica};
 pub use root_health::{Findings, RootHealth};
 pub use slot_map::{GroupId, SlotMap};
-pub use staging::{install_staged, recover_staged};
+pub use staging::{install_staged, recover_staged, refuse_half_installed};
 pub use tasks::{join_all, timeout};
 pub use view::{GroupView, View};

@@ -3,13 +3,15 @@
 //! Guards: until every node has accepted the recovery or is removed, the recovered replica stays the only voter, and
 //! does not split. If an earlier quorum returns, only that replica's node has served anything, and it gives way.
 
+use std::sync::Arc;
+
 use corering_engine::raft::{RaftGroup as _, RaftStatus, Term};
 use corering_engine::replication::TERM_GAP;
 use corering_engine::runtime::peers::NodeId;
 
 use crate::placement::Move;
 use crate::report::Order;
-use crate::{GroupId, Groups, View};
+use crate::{GroupId, Groups, LocalReplica, View};
 
 /// How often a group was recovered before this term.
 pub fn recoveries(term: Term) -> u64 {
@@ -56,6 +58,19 @@ impl Groups {
                 && it.members.voters == [from]
                 && !self.nodes_before(view, group, it.term).is_empty()
         })
+    }
+
+    /// A sentence on the replicas on this node that wait for a recovered leader.
+    pub fn describe_missing_recoveries(&self) -> Option<String> {
+        let waits =
+            |replica: &&Arc<LocalReplica>| replica.raft.awaits_recovery() && replica.raft.status().leader.is_none();
+        let groups = Vec::from_iter(self.replicas().iter().filter(waits).map(|it| it.group.to_string())).join(",");
+        let own = self.own_node().filter(|_| !groups.is_empty())?;
+        Some(format!(
+            "node {own} has accepted a recovery of the groups {groups}, so its old replicas do not vote. Start the recovered \
+             node. If that is lost, follow \"A lost quorum\" in docs/groups-operations.md; if it was given up, run \
+             `corering cluster discard` on node {own} too"
+        ))
     }
 
     /// A sentence on the recoveries on this node that are not final.

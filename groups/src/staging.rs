@@ -46,6 +46,17 @@ pub fn recover_staged(fs: &dyn Fs) -> Result<()> {
     Ok(())
 }
 
+/// Fails until [`recover_staged`] has run, if a replica is only partly in its place.
+pub fn refuse_half_installed(fs: &dyn Fs) -> Result<()> {
+    if list_groups_dir(fs)?.iter().any(|name| name.split_once('.').is_some_and(|(_, state)| state == READY)) {
+        return Err(Error::invalid(format!(
+            "the node in {} was stopped while it replaced a replica. Nothing is lost: start it once, which completes that",
+            fs.root().display()
+        )));
+    }
+    Ok(())
+}
+
 fn failure(fs: &dyn Fs, group: GroupId, error: io::Error) -> Error {
     Error::io("replace the replica in", fs.root().join(replica_dir(group)), error)
 }

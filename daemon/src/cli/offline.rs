@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
-use corering_cluster::groups::recovery::stored_replicas;
+use corering_cluster::groups::recovery::{refuse_unfinished_replacement, stored_replicas};
 use corering_cluster::groups::refusals::refused_groups;
 use corering_cluster::join::LOST_IDENTITY;
 use corering_cluster::node_dir::NodeDir;
@@ -77,6 +77,7 @@ pub fn run_check(matches: &ArgMatches) -> Result<(), Failure> {
     } else {
         (dir(matches)?, encryption::key(matches)?)
     };
+    refuse_unfinished_replacement(&dir)?;
     let bar = progress_bar();
     let result = check::check_with_key(&dir, key.as_ref(), &mut |progress| {
         bar.set_position(progress.bytes_read);
@@ -115,6 +116,7 @@ pub fn run_stat(matches: &ArgMatches) -> Result<(), Failure> {
     if let Some(owner) = super::shared::owner(&dir)? {
         return exit::print(format_args!("{}", super::shared::stat(&owner, &dir, matches.get_flag("json"))?));
     }
+    refuse_unfinished_replacement(&dir)?;
     let key = encryption::key(matches)?;
     let stat = check::stat_with_key(&dir, key.as_ref()).map_err(with_locked_hint)?;
     let dir = NodeDir::new(dir, key);

@@ -1,13 +1,14 @@
 //! A recovery that follows another: the recovered node is lost, damaged, or restored from a copy.
 
-use corering_engine::replication::{INDEX_GAP, last_entry};
+use corering_engine::raft::store::RaftStore;
+use corering_engine::replication::{INDEX_GAP, TERM_GAP, last_entry};
 use corering_engine::runtime::Host as _;
 use corering_engine::runtime::host::Machine;
 
 use crate::cluster_groups::expect;
 use crate::cluster_membership::{copy_of, restore_from};
 use crate::common::cluster::Cluster;
-use crate::common::{Client, until};
+use crate::common::{Client, corering, until};
 use crate::group_discard::{alone, discard, log_of_failure, recover_node_0, reply, run};
 use crate::group_failures::two_groups;
 use crate::group_operations::{await_status, set_random, tool};
@@ -52,6 +53,33 @@ fn a_survivor_keeps_its_replicas_until_the_snapshots_have_arrived() {
 }
 
 #[test]
+fn the_old_replicas_of_survivors_that_have_accepted_a_recovery_are_no_quorum() {
+    let mut cluster = two_groups(&["--move-rate", "100kb"]);
+    let mut client = Client::connect(cluster.port(0));
+    (0..200).for_each(|number| drop(set_random(&mut client, number)));
+    recover_node_0(&mut cluster);
+    run(&cluster, 0, "MSET a new b new");
+    // Together they would be the earlier quorum.
+    for node in 1..3 {
+        cluster.start(node, &[]);
+        until("it has a new root replica", || last_index(&cluster, node, "") > Some(INDEX_GAP));
+        for dir in ["groups/00000", "groups/08192"] {
+            let fs = Machine::new(&cluster.dir(node).join(dir), false).unwrap().fs();
+            until("it accepts", || RaftStore::peek_record(&fs).is_ok_and(|it| it.hard_state.term.0 > TERM_GAP));
+        }
+    }
+    (0..3).for_each(|node| cluster.nodes[node].take().unwrap().kill());
+    (1..3).for_each(|node| cluster.start(node, &[]));
+    until("the status names the cause", || {
+        let status = corering(&["cluster", "--port", &cluster.port(1).to_string()]).stdout;
+        String::from_utf8_lossy(&status).contains("so its old replicas do not vote")
+    });
+    assert_eq!(reply(&cluster, 1, "GET a"), None);
+    cluster.start(0, &[]);
+    until("it serves", || reply(&cluster, 1, "MGET a b").as_deref() == Some("new new"));
+}
+
+#[test]
 fn a_start_and_the_tools_complete_the_replacement_of_a_replica() {
     for is_started in [true, false] {
         let mut cluster = two_groups(&[]);
@@ -66,6 +94,9 @@ fn a_start_and_the_tools_complete_the_replacement_of_a_replica() {
             for name in ["member", "superblock", "shard-0000"] {
                 std::fs::rename(replica.join(name), ready.join(name)).unwrap();
             }
+        }
+        for command in ["stat", "check"] {
+            assert!(tool(1, &[command], &[&cluster.dir(0)]).contains("while it replaced a replica"));
         }
         if !is_started {
             alone(&cluster, 0, "all");

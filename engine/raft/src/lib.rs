@@ -130,6 +130,10 @@ pub type Members = Vec<Member>;
 /// The maximum length of an entry. With its headers, such an entry still fits into one frame.
 pub const ENTRY_LEN_MAX: usize = 15 << 20;
 
+/// How far the term jumps when a group is recovered from one replica: more than it can have used without that one.
+#[doc(hidden)]
+pub const TERM_GAP: u64 = 1 << 20;
+
 /// A state change of the group. Events are delivered in the order in which they happened.
 #[derive(Clone, Debug)]
 pub enum RaftEvent {

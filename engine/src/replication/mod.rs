@@ -33,6 +33,7 @@ mod unflushed;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use corering_raft::TERM_GAP;
 pub use follower::{Followed, Promotion, Replica};
 pub use last_entry::{LastEntry, last_entry};
 pub use leader::Leadership;
@@ -43,7 +44,7 @@ pub use snapshot::{ReceivedSnapshot, fetch_snapshot, has_replica, receive_snapsh
 pub use snapshot_progress::{SnapshotTransfer, TransferProgress};
 #[doc(hidden)]
 pub use sole_voter::is_half_done;
-pub use sole_voter::{INDEX_GAP, NODE_INDEX_GAP, TERM_GAP, make_sole_voter, make_sole_voter_as};
+pub use sole_voter::{INDEX_GAP, NODE_INDEX_GAP, make_sole_voter, make_sole_voter_as};
 pub use space::fit_to_disk;
 pub use split::{is_split, stored_slots};
 pub use standalone::make_standalone;

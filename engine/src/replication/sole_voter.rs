@@ -15,17 +15,14 @@ use corering_base::options::Options;
 use corering_base::slots::SlotRange;
 use corering_raft::format::member::MemberRecord;
 use corering_raft::store::{RaftStore, RecoveredStore};
-use corering_raft::{Bootstrap, FeatureLevel, LogId, LogIndex, Member, Term};
+use corering_raft::{Bootstrap, FeatureLevel, LogId, LogIndex, Member, TERM_GAP, Term};
 use corering_runtime::{Executor, Fs, Host};
 
 use super::standalone::{SoloGroup, flush_as_leader, skip_commits, update_superblock};
 use super::{Followed, Replica};
 use crate::shard::recover::sync_dir;
 
-/// More than the group can have used without this replica.
-#[doc(hidden)]
-pub const TERM_GAP: u64 = 1 << 20;
-/// The same for log indexes.
+/// More log indexes than the group can have used without this replica.
 #[doc(hidden)]
 pub const INDEX_GAP: u64 = 1 << 40;
 /// Each node adds its own multiple of this, so that recoveries on different nodes use different indexes.

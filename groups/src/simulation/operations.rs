@@ -190,7 +190,7 @@ fn rebuild_after_recovery_with_crash(seed: u64, point: u64) -> bool {
             has_crashed || runs()
         });
         sim.clear_crash_point();
-        cluster.crash(follower, if seed % 2 == 0 { CrashKind::Machine } else { CrashKind::Process });
+        cluster.crash(follower, if seed.is_multiple_of(2) { CrashKind::Machine } else { CrashKind::Process });
         cluster.crash(FIRST, CrashKind::Machine);
         crate::recover_staged(&*sim.host().fs()).unwrap();
         cluster.crash(follower, CrashKind::Machine);

@@ -14,7 +14,7 @@ use corering_engine::runtime::host::Machine;
 use corering_engine::slots::{SLOTS, SlotRange};
 use corering_engine::{Error, Options};
 use corering_exec::exit::{self, Failure};
-use corering_groups::{GroupId, recover_staged, recoveries};
+use corering_groups::{GroupId, recover_staged, recoveries, refuse_half_installed};
 
 use super::kept_entries::KeptEntries;
 use super::survey::{Survey, stored_members, stored_peers};
@@ -63,6 +63,11 @@ pub fn recover_replacements(dir: &NodeDir) -> Result<(), Failure> {
         recover_staged(&*Machine::new(dir, false)?.fs())?;
     }
     Ok(())
+}
+
+/// For tools that write nothing, and would take such a replica for damaged.
+pub fn refuse_unfinished_replacement(dir: &Path) -> Result<(), Error> {
+    if dir.join(GROUPS_DIR).is_dir() { refuse_half_installed(&*Machine::new(dir, false)?.fs()) } else { Ok(()) }
 }
 
 /// Fails unless the directory is that of a stopped node with several groups.

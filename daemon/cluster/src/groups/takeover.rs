@@ -226,6 +226,7 @@ impl Takeovers {
             .or_else(|| self.describe_newer_entries(node))
             .or_else(|| super::unlisted::describe_objection(node))
             .or_else(|| node.groups.describe_pending_recoveries())
+            .or_else(|| node.groups.describe_missing_recoveries())
     }
 
     pub(super) fn has_sole_voter(&self) -> bool {

@@ -364,6 +364,11 @@ impl RaftNode {
         self.shared.quarantine.clone()
     }
 
+    /// See [`Consensus::awaits_recovery`].
+    pub fn awaits_recovery(&self) -> bool {
+        self.shared.state.lock().raft.awaits_recovery()
+    }
+
     /// Resolves when this replica has heard from a leader and needs a snapshot from it.
     pub fn await_needs_snapshot(&self) -> LocalFuture<'static, ()> {
         self.shared.wait_for(|state| state.raft.needs_snapshot().then_some(()))

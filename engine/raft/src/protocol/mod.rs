@@ -40,7 +40,7 @@ use corering_base::error::{Error, Result};
 use self::algorithm::{Core, Role};
 use self::election_timer::ElectionTimer;
 use self::state::ReplicaState;
-use super::{FeatureLevel, LogId, LogIndex, Member, ReplicaId, Term};
+use super::{FeatureLevel, LogId, LogIndex, Member, ReplicaId, TERM_GAP, Term};
 
 /// The state with which a replica starts, as read from its disk.
 pub struct InitialState {
@@ -130,6 +130,16 @@ impl Consensus {
         self.is_quarantined = true;
     }
 
+    /// Whether this replica has accepted a recovery of its group, and still has the log from before it. It then neither
+    /// campaigns nor votes, because the earlier voters would be a second quorum.
+    pub fn awaits_recovery(&self) -> bool {
+        self.is_after_recovery(self.term())
+    }
+
+    fn is_after_recovery(&self, term: Term) -> bool {
+        term.0.saturating_sub(self.log().last().term.0) >= TERM_GAP / 2
+    }
+
     /// Calls the core, then updates the timers and the leader's state from what it did.
     fn drive(&mut self, now: u64, call: impl FnOnce(&mut dyn Core)) {
         let before = self.state().hard_state;
@@ -169,7 +179,7 @@ impl Consensus {
     fn campaign(&mut self, now: u64) {
         self.timer.reset();
         let has_retired = planted(Canary::RetireBeforeCommit) && !self.config().is_voter(self.id());
-        if self.has_ambiguous_quorum() || has_retired {
+        if self.has_ambiguous_quorum() || has_retired || self.awaits_recovery() {
             self.step_down(now, self.term());
         } else {
             self.drive(now, |core| core.campaign(now));
@@ -185,7 +195,14 @@ impl Consensus {
             self.needs_snapshot |= matches!(message, Message::Heartbeat { term, .. } if term >= self.term());
             return;
         }
-        if !self.admit(now, from, &message) {
+        // A reply to any other message would spread the term to the earlier members.
+        let is_from_recovered_leader = |message: &Message| match *message {
+            Message::Heartbeat { term, .. }
+            | Message::AppendEntries { term, .. }
+            | Message::LogCompacted { term, .. } => self.is_after_recovery(term),
+            _ => false,
+        };
+        if self.awaits_recovery() && !is_from_recovered_leader(&message) || !self.admit(now, from, &message) {
             return;
         }
         let is_pre_vote = matches!(message, Message::PreVote { .. });

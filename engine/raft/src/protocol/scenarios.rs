@@ -321,3 +321,22 @@ fn a_leader_has_no_lease_once_its_demotion_is_in_its_log() {
         assert_eq!((group.leader(), group.at(1).lease_until(now)), (Some(1), 0), "{algorithm}");
     }
 }
+
+#[test]
+fn a_replica_that_has_accepted_a_recovery_is_no_part_of_the_earlier_quorum() {
+    for algorithm in Algorithm::ALL {
+        for (up, accepted, has_leader) in
+            [(&[1, 2, 3][..], &[1, 2, 3][..], false), (&[1, 2], &[1], false), (&[1, 2, 3], &[1], true)]
+        {
+            let mut group = Group::new(up, |id| {
+                let term = Term(if accepted.contains(&id) { TERM_GAP + 1 } else { 0 });
+                InitialState { hard_state: HardState { term, vote: None }, ..initial(algorithm, id) }
+            });
+            group.run_for(5_000 * MS);
+            assert_eq!(group.leader().is_some(), has_leader, "{algorithm}, {up:?}, {accepted:?}");
+            for id in up {
+                assert_eq!(group.at(*id).term().0 >= TERM_GAP, accepted.contains(id), "{algorithm}, {id}");
+            }
+        }
+    }
+}
