@@ -110,7 +110,7 @@ pub fn recover(dir: &NodeDir, names: &[&str], options: &Options, discard_newer: 
         check_log(group, &*host, options)?;
         check_tables(group, host, options)?;
     }
-    let unreached = Vec::from_iter(survey.unreached(&*dir.host()?)?.iter().map(|node| format!("node {node}")));
+    let unreached = Vec::from_iter(survey.unreached(dir, &identity)?.iter().map(|node| format!("node {node}")));
     if !unreached.is_empty() {
         exit::warn(&format!("{} could not be asked; writes that only they have will be lost", unreached.join(", ")));
     }

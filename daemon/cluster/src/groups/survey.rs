@@ -109,10 +109,9 @@ impl Survey {
         Ok(Survey(replies.filter_map(|(node, reply)| Some((node, reply?))).collect()))
     }
 
-    /// The other members of this replica's group that could not be asked.
-    pub fn unreached(&self, replica: &dyn Host) -> Result<BTreeSet<NodeId>, Error> {
-        let own = RaftStore::peek_record(&replica.fs())?.id;
-        let others = stored_members(replica)?.into_iter().filter(|member| member.id != own).map(|member| member.node);
+    /// The other nodes that could not be asked.
+    pub fn unreached(&self, dir: &NodeDir, identity: &NodeIdentity) -> Result<BTreeSet<NodeId>, Failure> {
+        let others = stored_peers(dir, identity)?.0.into_iter();
         Ok(others.filter(|node| self.0.iter().all(|(asked, _)| asked != node)).collect())
     }
 
