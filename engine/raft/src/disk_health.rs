@@ -24,6 +24,8 @@ const WINDOW: u64 = 10_000 * MS;
 const APPENDS_PER_ROUND: u64 = 8;
 /// A disk must be this many times faster to be worth an election.
 const SPEEDUP_MIN: u64 = 4;
+/// A slow append is reported for this long, because a disk that stalls again and again is fast in between.
+const SLOW_APPEND_MEMORY: u64 = 5_000 * MS;
 
 /// Recent write durations. Times are monotonic nanoseconds, which exclude system suspend.
 #[derive(Default)]
@@ -33,6 +35,8 @@ pub struct DiskHealth {
     slow_writes: VecDeque<u64>,
     stalled_at: Option<u64>,
     write_ns: u64,
+    /// The ends and durations of the recent slow appends.
+    slow_appends: VecDeque<(u64, u64)>,
     pub probe: Arc<DiskProbe>,
 }
 
@@ -48,6 +52,10 @@ impl DiskHealth {
 
     pub fn finish_write(&mut self, now: u64) {
         self.write_ns = self.log_write_ns(now);
+        if self.write_ns >= SLOW_WRITE {
+            self.slow_appends.retain(|(ended_at, _)| now.saturating_sub(*ended_at) < SLOW_APPEND_MEMORY);
+            self.slow_appends.push_back((now, self.write_ns));
+        }
         let took = self.write_started_at.take().map_or(0, |write_started_at| now.saturating_sub(write_started_at));
         if took >= SLOW_WRITE {
             self.slow_writes.push_back(now);
@@ -64,7 +72,10 @@ impl DiskHealth {
     }
 
     pub fn reported_write_ns(&self, now: u64) -> u64 {
-        if self.probe.is_faulty(now) { FAULTY_WRITE_NS } else { self.write_ns(now) }
+        let recent =
+            self.slow_appends.iter().filter(|(ended_at, _)| now.saturating_sub(*ended_at) < SLOW_APPEND_MEMORY);
+        let longest = recent.fold(self.write_ns(now), |longest, (_, took)| longest.max(*took));
+        if self.probe.is_faulty(now) { FAULTY_WRITE_NS } else { longest }
     }
 
     fn log_write_ns(&self, now: u64) -> u64 {
@@ -123,6 +134,21 @@ mod tests {
             health.finish_write(round_ms * MS);
             assert_eq!(health.write_ns(round_ms * MS), 300 * MS);
         }
+    }
+
+    #[test]
+    fn a_disk_is_not_faster_between_its_stalls() {
+        let [mut leader, mut follower] = [DiskHealth::default(), DiskHealth::default()];
+        let append = |health: &mut DiskHealth, from: u64, to: u64| {
+            health.start_write(from * MS);
+            health.finish_append(to * MS);
+            health.finish_write(to * MS);
+        };
+        append(&mut follower, 0, 600);
+        append(&mut follower, 600, 601);
+        append(&mut leader, 0, 1_700);
+        let is_faster = |at: u64| leader.is_much_slower_than(at * MS, follower.reported_write_ns(at * MS));
+        assert_eq!([1_700, 5_599, 5_600].map(is_faster), [false, false, true]);
     }
 
     #[test]
