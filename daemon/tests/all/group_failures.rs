@@ -225,3 +225,12 @@ fn neither_a_reset_nor_a_failed_wait_hides_a_possible_loss() {
         expect(&mut client, "WAIT 1 0 => 0");
     }
 }
+
+#[test]
+fn a_split_names_a_drained_voter_that_does_not_respond() {
+    let mut cluster = two_groups(&[]);
+    admin(&cluster, &["drain", "2"]);
+    cluster.nodes[2].take().unwrap().kill();
+    let refusal = cluster.run(&["cluster", "split", "0"]).unwrap_err();
+    assert!(refusal.contains("node 2 is silent"), "{refusal}");
+}

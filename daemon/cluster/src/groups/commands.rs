@@ -99,10 +99,23 @@ fn split(groups: &Groups, slots: &str) -> Result<String, Refusal> {
     };
     groups.request_split(whole).map_err(Refusal::Refused)?;
     await_reports(groups)?;
+    await_voters(groups, &view, GroupId::of(whole))?;
     // Groups split one at a time, so the obstacle may be in another.
     let obstacles = view.groups.keys().filter_map(|group| status::split_obstacle(&view, *group));
     let progress = format!("{IN_PROGRESS}splitting group {}", GroupId::of(whole));
     Err(Refusal::Wait(obstacles.fold(progress, |all, one| all + "; " + &one)))
+}
+
+/// A drained or dead voter does not count as [silent](NodeState::Silent), but holds up a split until it is replaced.
+fn await_voters(groups: &Groups, view: &View, group: GroupId) -> Result<(), Refusal> {
+    let is_moving = groups.orders().iter().any(|order| matches!(order, Order::Move(_)));
+    let mut voters = view.groups.get(&group).into_iter().flat_map(|it| &it.members.voters);
+    match voters.find(|voter| !is_moving && !groups.is_reporting(view, **voter)) {
+        Some(node) => {
+            Err(Refusal::Wait(format!("node {node} is silent, and group {group} splits only with all its voters")))
+        }
+        None => Ok(()),
+    }
 }
 
 fn await_reports(groups: &Groups) -> Result<(), Refusal> {
