@@ -23,6 +23,7 @@
 #include "corering.h"
 
 #include <algorithm>
+#include <atomic>
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
@@ -170,28 +171,28 @@ inline failure invalid(const std::string &why) {
     return failure{CORERING_ERROR_INVALID_ARGUMENT, "invalid argument: " + why};
 }
 
-/// Owns a handle and frees it on destruction.
+/// Owns a handle and frees it on destruction. Other threads may read it while it is released.
 template <class T, corering_status (*Free)(T *)>
 class handle {
 public:
     handle() noexcept = default;
     explicit handle(T *raw) noexcept : raw_(raw) {}
-    handle(handle &&other) noexcept : raw_(std::exchange(other.raw_, nullptr)) {}
+    handle(handle &&other) noexcept : raw_(other.release()) {}
     handle &operator=(handle &&other) noexcept {
         if (this != &other) {
-            (void)Free(std::exchange(raw_, std::exchange(other.raw_, nullptr)));
+            (void)Free(raw_.exchange(other.release(), std::memory_order_relaxed));
         }
         return *this;
     }
     handle(const handle &) = delete;
     handle &operator=(const handle &) = delete;
-    ~handle() { (void)Free(raw_); }
+    ~handle() { (void)Free(get()); }
 
-    T *get() const noexcept { return raw_; }
-    T *release() noexcept { return std::exchange(raw_, nullptr); }
+    T *get() const noexcept { return raw_.load(std::memory_order_relaxed); }
+    T *release() noexcept { return raw_.exchange(nullptr, std::memory_order_relaxed); }
 
 private:
-    T *raw_ = nullptr;
+    std::atomic<T *> raw_{nullptr};
 };
 
 /// Converts a duration, rounding away from zero. One that `To` cannot hold becomes its limit.
