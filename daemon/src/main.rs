@@ -80,9 +80,7 @@ fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
             "this build is unoptimised and many times slower than a release; use `make run` or `make` for benchmarks"
         );
     }
-    if let Err(failure) = backup::check_directories(&settings) {
-        tracing::warn!("{failure}");
-    }
+    backup::warn_of_directories(&settings);
     let served = server::serve(settings, levels.clone(), file.as_deref());
     if let Err(failure) = &served {
         // Use the logger, because a line in another format would break log parsers.

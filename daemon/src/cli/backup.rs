@@ -2,6 +2,8 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use corering_cluster::groups::share::{self, Position};
@@ -164,6 +166,27 @@ pub fn check_directories(settings: &Settings) -> Result<(), Failure> {
     existing.map_or(Ok(()), backup::check_destination).map_err(|error| Failure::usage(format!("save-to: {error}")))
 }
 
+/// Logs what [`check_directories`] finds. A mount that hangs must not keep the server from starting.
+pub fn warn_of_directories(settings: &Settings) {
+    if settings.save_to.is_some() || settings.keep_log.is_some() {
+        let settings = settings.clone();
+        if let Err(problem) = check_within(Duration::from_secs(2), move || check_directories(&settings)) {
+            tracing::warn!("{problem}");
+        }
+    }
+}
+
+/// Leaves a thread behind if the check hangs.
+fn check_within(time: Duration, check: impl FnOnce() -> Result<(), Failure> + Send + 'static) -> Result<(), String> {
+    let (sender, receiver) = mpsc::channel();
+    let thread = std::thread::Builder::new().name("corering-check".to_owned());
+    thread.spawn(move || sender.send(check()).is_ok()).map_err(|error| format!("cannot start a thread: {error}"))?;
+    let checked = receiver.recv_timeout(time);
+    checked
+        .map_err(|_| format!("the directory of save-to or keep-log has not responded for {time:?}"))?
+        .map_err(|it| it.message)
+}
+
 /// Checks that files can be created in `dir` or, if it is missing, in its nearest existing
 /// ancestor.
 fn check_writable(dir: &Path) -> std::io::Result<()> {
@@ -314,5 +337,18 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
 pub fn warn_of_later_backup(dir: &Path, key: Option<&EncryptionKey>) {
     if let Ok(Some(cause)) = unlock_dir(dir, key).and_then(|host| backup::describe_later_backup(&host.fs())) {
         exit::warn(&format!("{cause}; the one before it was restored"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_that_hangs_is_reported_and_not_waited_for() {
+        let (_never, hang) = mpsc::channel::<()>();
+        let hung = check_within(Duration::from_millis(10), move || hang.recv().map_err(|_| Failure::usage("ended")));
+        assert!(hung.unwrap_err().contains("has not responded"));
+        assert_eq!(check_within(Duration::MAX, || Err(Failure::usage("denied"))), Err("denied".to_owned()));
     }
 }

@@ -60,6 +60,11 @@ fn advertised_addresses(settings: &Settings) -> Result<AdvertisedAddresses, Fail
     })
 }
 
+pub fn refuse_log_archive(settings: &Settings) -> Result<(), Failure> {
+    let refusal = "a cluster node does not support the log archive: remove the setting keep-log";
+    settings.keep_log.as_ref().map_or(Ok(()), |_| Err(Failure::usage(refusal)))
+}
+
 pub fn shared_secret(settings: &Settings) -> Result<Option<SharedSecret>, Failure> {
     settings.cluster_secret_file.as_deref().map(SharedSecret::read).transpose()
 }
@@ -83,9 +88,7 @@ pub fn handle_cluster_start(
 /// The invitation for the cluster that this directory is about to bootstrap.
 fn first_invitation(program: &ProcessState, local_address: &str) -> Result<(String, AdvertisedAddresses), Failure> {
     let settings = &program.settings;
-    if settings.keep_log.is_some() {
-        return Err(Failure::usage("a cluster node does not support the log archive: remove the setting keep-log"));
-    }
+    refuse_log_archive(settings)?;
     if settings.is_learner {
         return Err(Failure::usage("the first node of a cluster must be a voter: it cannot have the role `reader`"));
     }

@@ -30,7 +30,11 @@ pub fn check(settings: &Settings) -> Result<(), Failure> {
     corering_engine::encryption::check_keyring(&settings.dir, settings.encryption_key.as_ref())?;
     // A directory that is already a node needs no invitation.
     let dir = NodeDir::of(settings);
-    if matches!(join::is_node(&dir), Ok(false)) {
+    let is_node = join::is_node(&dir).ok();
+    if is_node == Some(true) || settings.join.is_some() {
+        cluster_node::refuse_log_archive(settings)?;
+    }
+    if is_node == Some(false) {
         share::check(&dir, settings.join.as_deref())?;
         if let Some(setting) = &settings.join {
             join::check_directory(&dir)?;

@@ -158,6 +158,15 @@ fn save_and_bgsave_write_a_backup_to_save_to() {
 }
 
 #[test]
+fn the_check_of_the_settings_refuses_a_log_archive_for_a_cluster_node() {
+    let mut cluster = crate::group_operations::first_node(&[], &[], |_| ());
+    cluster.stop(0);
+    let (dir, archive) = (cluster.dir(0), cluster.dir(0).with_extension("log"));
+    let check = ["serve", "--check", "--dir", text(&dir), "--keep-log", text(&archive)];
+    assert!(crate::group_operations::tool(1, &check, &[]).contains("remove the setting keep-log"));
+}
+
+#[test]
 fn point_in_time_recovery_stops_at_the_given_second() {
     let home = tempfile::tempdir().unwrap();
     let [dir, backup, archive] = ["data", "image", "kept"].map(|name| home.path().join(name));
