@@ -99,16 +99,19 @@ pub fn read(
             break;
         } else {
             let frames = &bytes[BATCH_HEADER_LEN..BATCH_HEADER_LEN + batch.header.payload_len as usize];
-            reader.apply_intact(
-                frames,
-                &batch.file,
-                batch.at + BATCH_HEADER_LEN,
-                lsn.advance(BATCH_HEADER_LEN as u64),
-                batch.header.epoch,
-            );
+            let (at, first) = (batch.at + BATCH_HEADER_LEN, lsn.advance(BATCH_HEADER_LEN as u64));
+            reader.apply_intact(frames, 0, &batch.file, at, first, batch.header.epoch);
         }
         expected = batch.header.end();
         before = Some(batch);
+    }
+    let dir = source_db.fs.root().join(ShardPaths::of(shard).wal);
+    // The log buffer and the journal may have only the first records of such a batch.
+    if expected < durable_mark {
+        let what = format!(
+            "the log of shard {shard} ends at position {expected}, but was durable up to {durable_mark}: its last writes are lost"
+        );
+        reader.losses.add(&dir, 0, what);
     }
     // Add the batches that only the log buffer and the journal have.
     let id = LogIdentity { db_id: source_db.db_id, shard };
@@ -126,19 +129,22 @@ pub fn read(
         |buffer| epochs.flat_map(|epoch| find_slots(&buffer, id, Epoch(epoch), expected)).collect(),
     );
     for buffered in journal.merge_with_buffer(shard, expected, slots) {
-        if buffered.lsn < expected || (buffered.lsn > expected && expected >= durable_mark) {
+        let is_lost = buffered.lsn > expected && journal.describe_loss(shard, expected).is_some();
+        if is_lost {
+            reader.losses.add(
+                &dir,
+                0,
+                format!("log positions {expected} to {} of shard {shard} are lost", buffered.lsn),
+            );
+        } else if buffered.lsn < expected || (buffered.lsn > expected && expected >= durable_mark) {
             continue;
         }
         let at = buffered.lsn.advance(BATCH_HEADER_LEN as u64);
         reader.apply(Frames::from_verified_bytes(at, &buffered.payload, CommitTs::ZERO));
         expected = buffered.lsn.advance(batch_len(buffered.payload.len()) as u64);
     }
-    if expected < durable_mark {
-        let full_path = source_db.fs.root().join(ShardPaths::of(shard).wal);
-        let what = format!(
-            "the log of shard {shard} ends at position {expected}, but was durable up to {durable_mark}: its last writes are lost"
-        );
-        reader.losses.add(full_path, 0, what);
+    if let Some(what) = journal.describe_loss(shard, expected) {
+        reader.losses.add(dir, 0, what + ": its last writes are lost");
     }
     SalvagedLog { replay: reader.replay }
 }
@@ -258,14 +264,30 @@ impl LogSalvager<'_, '_> {
         };
         let bytes = &file.bytes[at + BATCH_HEADER_LEN..at + missing];
         let epoch = before.map_or(next.header.epoch, |before| before.header.epoch);
-        self.apply_intact(bytes, file, at + BATCH_HEADER_LEN, expected.advance(BATCH_HEADER_LEN as u64), epoch);
+        self.apply_intact(
+            bytes,
+            BLOCK - 1,
+            file,
+            at + BATCH_HEADER_LEN,
+            expected.advance(BATCH_HEADER_LEN as u64),
+            epoch,
+        );
     }
 
     /// Applies the intact records of a corrupt batch. `bytes` are at offset `at` in the file and
-    /// start at `lsn`.
-    fn apply_intact(&mut self, bytes: &[u8], file: &Arc<SegmentFile>, at: usize, lsn: Lsn, epoch: Epoch) {
+    /// start at `lsn`. Up to `padding_max` zeros may follow the last record; any others have replaced records.
+    fn apply_intact(
+        &mut self,
+        bytes: &[u8],
+        padding_max: usize,
+        file: &SegmentFile,
+        at: usize,
+        lsn: Lsn,
+        epoch: Epoch,
+    ) {
+        let is_padding = |rest: &[u8]| rest.len() <= padding_max && rest.iter().all(|byte| *byte == 0);
         let mut done = 0;
-        while bytes.len() - done > FRAME_HEADER_LEN && bytes[done..].iter().any(|byte| *byte != 0) {
+        while done < bytes.len() && !(done > 0 && is_padding(&bytes[done..])) {
             let here = lsn.advance(done as u64);
             let mut frames = Frames::new(&bytes[done..], here, epoch);
             while frames.next().is_some() {}

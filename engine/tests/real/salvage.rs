@@ -203,6 +203,53 @@ fn a_lost_log_segment_is_reported_or_harmless() {
     assert!(lossy >= 3, "no segment was needed");
 }
 
+/// A lost write, or a sector that a rescue copy could not read, leaves zeros.
+#[test]
+fn whatever_zeros_have_replaced_is_reported_or_harmless() {
+    const BLOCK: usize = 4096;
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Engine::open(dir.path().join("live"), Options { memtable_bytes: 1 << 20, ..options() }).unwrap();
+    let mut rows = Rows::new();
+    (0..20).for_each(|key| write(&engine, &mut rows, key, 0));
+    engine.checkpoint().unwrap();
+    // Batches of one block and of several. The last are only in the journal.
+    for key in 0..KEYS {
+        write(&engine, &mut rows, key, 1);
+        if key % 100 < 25 {
+            engine.client().sync().wait().unwrap();
+        }
+    }
+    for key in 0..4 {
+        write(&engine, &mut rows, key, 2);
+        engine.client().sync().wait().unwrap();
+    }
+    files::copy_as_killed(&dir.path().join("live"), &dir.path().join("whole"));
+    engine.close().unwrap();
+    // As after a power loss.
+    for shard in ["shard-0000", "shard-0001"] {
+        fs::remove_file(dir.path().join("whole").join(shard).join("stage")).unwrap();
+    }
+    let damaged = copy_to_damage(dir.path());
+    assert_eq!(run_salvage(dir.path()), (0, rows.clone()), "an undamaged database");
+    let mut lossy = 0;
+    for name in files::names(&damaged).iter().filter(|name| name.starts_with("shard-0000")) {
+        let (path, whole) = (damaged.join(name), fs::read(damaged.join(name)).unwrap());
+        let used = (0..whole.len() / BLOCK).map(|block| block * BLOCK).filter(|at| whole[*at..][..BLOCK] != [0; BLOCK]);
+        for zeroed in used.flat_map(|at| [at..at + BLOCK, at + 512..at + BLOCK, at..whole.len()]) {
+            let mut bytes = whole.clone();
+            bytes[zeroed.clone()].fill(0);
+            fs::write(&path, bytes).unwrap();
+            let (losses, found) = run_salvage(dir.path());
+            // The end of a log that nothing else vouches for looks like a write torn by a crash.
+            let is_torn = || corering_engine::check::check(&damaged, &mut |_| {}).unwrap().damages.is_empty();
+            assert!(found == rows || losses > 0 || is_torn(), "{} {zeroed:?}", name.display());
+            lossy += usize::from(found != rows && losses > 0);
+        }
+        fs::write(&path, whole).unwrap();
+    }
+    assert!(lossy > 20, "only {lossy} losses");
+}
+
 #[test]
 fn salvage_keeps_expiries_and_commit_numbers_keep_increasing() {
     let dir = tempfile::tempdir().unwrap();
