@@ -163,7 +163,10 @@ impl LocalReplica {
 
     pub(crate) fn report(&self) -> Option<ReplicaReport> {
         let unready = self.unready_voters();
-        let (status, state) = (self.raft.status(), self.state.lock());
+        let status = self.raft.status();
+        // The term of a recovery tells its leader that this replica will never vote again.
+        let term = if self.raft.is_storing_acceptance() { Term::default() } else { status.term };
+        let state = self.state.lock();
         let nodes = |is_voter| {
             let mut nodes =
                 Vec::from_iter(status.members.iter().filter(|it| it.is_voter == is_voter).map(|it| it.node));
@@ -174,7 +177,7 @@ impl LocalReplica {
         let bytes = state.client.as_ref().map(Client::table_bytes);
         Some(ReplicaReport {
             slots: state.slots?,
-            term: status.term,
+            term,
             is_established: status.commit_index > LogIndex::ZERO,
             is_pure: bytes.is_some_and(|(_, impure)| impure == 0),
             is_split_blocked: state.leader.as_ref().is_some_and(|it| it.is_split_blocked.load(Ordering::Relaxed)),

@@ -369,6 +369,11 @@ impl RaftNode {
         self.shared.state.lock().raft.awaits_recovery()
     }
 
+    /// See [`Consensus::is_storing_acceptance`].
+    pub fn is_storing_acceptance(&self) -> bool {
+        self.shared.state.lock().raft.is_storing_acceptance()
+    }
+
     /// Resolves when this replica has heard from a leader and needs a snapshot from it.
     pub fn await_needs_snapshot(&self) -> LocalFuture<'static, ()> {
         self.shared.wait_for(|state| state.raft.needs_snapshot().then_some(()))

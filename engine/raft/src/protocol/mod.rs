@@ -136,6 +136,11 @@ impl Consensus {
         self.is_after_recovery(self.term())
     }
 
+    /// Whether it [awaits a recovery](Consensus::awaits_recovery), but would vote again after a crash.
+    pub fn is_storing_acceptance(&self) -> bool {
+        self.awaits_recovery() && !self.is_after_recovery(self.state().durable_term()) && !self.is_quarantined
+    }
+
     fn is_after_recovery(&self, term: Term) -> bool {
         term.0.saturating_sub(self.log().last().term.0) >= TERM_GAP / 2
     }
@@ -498,7 +503,7 @@ impl Consensus {
     /// Whether this replica lacks entries that its leader has compacted, or has lost entries that
     /// it once had.
     pub fn needs_snapshot(&self) -> bool {
-        self.needs_snapshot
+        self.needs_snapshot && !self.is_storing_acceptance()
     }
 
     /// The invariant that was violated, if any, as by messages of another group. The replica

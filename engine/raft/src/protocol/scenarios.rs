@@ -340,3 +340,15 @@ fn a_replica_that_has_accepted_a_recovery_is_no_part_of_the_earlier_quorum() {
         }
     }
 }
+
+#[test]
+fn a_replica_asks_for_the_snapshot_of_a_recovery_only_once_its_term_is_durable() {
+    for algorithm in Algorithm::ALL {
+        let (mut replica, term) = (Consensus::new(initial(algorithm, 2), 0).unwrap(), Term(TERM_GAP + 1));
+        replica.step(0, ReplicaId(1), Message::LogCompacted { term, compacted: LogId { term, index: LogIndex(9) } });
+        assert!(replica.take_write().is_some());
+        assert_eq!((replica.is_storing_acceptance(), replica.needs_snapshot()), (true, false), "{algorithm}");
+        replica.on_write_durable(0);
+        assert_eq!((replica.is_storing_acceptance(), replica.needs_snapshot()), (false, true), "{algorithm}");
+    }
+}

@@ -158,6 +158,10 @@ impl ReplicaState {
         Term(self.hard_state.term.0 + 1)
     }
 
+    pub fn durable_term(&self) -> Term {
+        self.durable_hard_state.term
+    }
+
     pub fn is_vote_durable(&self) -> bool {
         self.durable_hard_state == self.hard_state || planted(Canary::VoteBeforeDisk)
     }
